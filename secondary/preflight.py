@@ -113,7 +113,7 @@ def answer(
         protected_from=facts.protected_from,
         split_brain=split_brain,
         emulator=capacity.emulator,
-        shared_link=shared_link.describe(address),
+        shared_link=shared_link.check(address),
     )
 
 

@@ -49,5 +49,5 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
     from tests.support.rigs.pair import LIMIT, pair_in  # imported late, as above
 
     # On a busy machine an interpreter starts slowly, and the secondary would report that it is not ready.
-    with patch("checkpointd.hypervisor.embedded.incoming.REHEARSAL_TIMEOUT", LIMIT), pair_in(tmp_path) as made:
+    with patch("checkpointd.hypervisor.embedded.incoming.START_CHECK_TIMEOUT", LIMIT), pair_in(tmp_path) as made:
         yield made

@@ -138,7 +138,11 @@ def _held_embedded(run_dir: Path, protected: set[object]) -> list[Guest]:
     found = []
     for namespace, info in domain_dir.read_all(run_dir):
         with suppress(CheckpointdError):  # it has just ended, or hangs
-            if info.uuid not in protected and (view := toolstack.look(info)).shut and not (view.engine or view.paused):
+            if (
+                info.uuid not in protected
+                and (view := toolstack.query(info)).buffering
+                and not (view.engine or view.paused)
+            ):
                 named = {"uuid": info.uuid, "domain": info.name, "domid": info.domid}
                 found.append({**named, "options": domain_dir.options_for(namespace, info)})
     return found

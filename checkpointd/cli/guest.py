@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import argparse
 
     from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.hypervisor.embedded.replay import Difference, Memory
+    from checkpointd.hypervisor.embedded.replay import MemoryDiff, ReplayedGuest
 
 DIFFERS = 1  # exit code of --compare
 
@@ -171,7 +171,7 @@ def _require_only_copy(info: DomainInfo, run_dir: Path | None) -> None:
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
     for namespace, other in domain_dir.read_all(run_dir):
-        if other.uuid == info.uuid and other.host != info.host and not toolstack.look(other).paused:
+        if other.uuid == info.uuid and other.host != info.host and not toolstack.query(other).paused:
             raise DomainBusyError(
                 f"The same guest is running as domain {other.domid} in {namespace}. If the guest has failed over to "
                 f"that domain, destroy domain {info.domid}."
@@ -185,13 +185,13 @@ def _describe(namespace: str, info: DomainInfo) -> str:
     began = f"by a failover in term {info.promoted_term}" if info.promoted_term else "manually"
     head = f"domain {info.domid} ({info.name}) in {namespace}, started {began}, UUID {info.uuid}"
     try:
-        view = toolstack.look(info)
+        view = toolstack.query(info)
     except CheckpointdError as error:
         return f"{head}\n  {error}"
     state = "paused" if view.paused else "running"
     if view.engine:
         return f"{head}\n  {state}, a primary is attached. See `checkpointd status`"
-    if view.shut:
+    if view.buffering:
         state += ", output blocked until a primary protects it again"
     this = domain_dir.options_for(namespace, info)
     if view.paused:
@@ -239,7 +239,7 @@ def _replay(args: argparse.Namespace) -> int:
     return DIFFERS if difference else 0
 
 
-def _compare(memory: Memory, path: Path) -> Difference:
+def _compare(memory: ReplayedGuest, path: Path) -> MemoryDiff:
     try:
         with path.open("rb") as file:
             if file.read(8) == b"\xff" * 8:  # the marker of a libxc stream
@@ -250,7 +250,7 @@ def _compare(memory: Memory, path: Path) -> Difference:
         raise UsageError(f"--compare {path}: {error}") from error
 
 
-def _compare_stream(memory: Memory, path: Path) -> Difference:
+def _compare_stream(memory: ReplayedGuest, path: Path) -> MemoryDiff:
     """Compare the computed memory with an image in Xen's stream format. The stream lists the pages that exist, so a
     page that only one of the two has is a difference, too.
     """

@@ -10,7 +10,7 @@ from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.stream.image import read_image
@@ -92,7 +92,7 @@ def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, in
                     native.scatter(address, info.nr_pfns, snapshot.populated, record)
             carried.clear()
             cursor = outcome.cursor
-        return snapshot, toolstack.look(info).step
+        return snapshot, toolstack.query(info).step
     finally:
         arena.close()
         mappings.close()
@@ -119,7 +119,7 @@ def prove_image(path: Path, logs: Sequence[Path], volume: Path | None = None) ->
     def on_page(pfn: int, page_type: int, page: memoryview | None) -> None:
         pages[pfn] = None if page is None else bytes(page)
 
-    context = Context.parse(read_image(path, on_page).tail)
+    context = GuestContext.parse(read_image(path, on_page).tail)
     snapshot = Snapshot(context.nr_pfns)
     try:
         for pfn, page in pages.items():

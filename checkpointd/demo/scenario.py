@@ -12,7 +12,7 @@ from checkpointd.demo.proof import Verdict, prove_guest
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
+from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
             f"secondary acknowledges.\n{CLIENTS} clients (--seed {seed}) write to udp://{info.config['address']}.\n"
         )
         transports = [UdpTransport(str(info.config["address"])) for _ in range(CLIENTS)]
-        loads = [Load(transport, seed=seed + n, disk=True) for n, transport in enumerate(transports)]
+        loads = [KvLoad(transport, seed=seed + n, disk=True) for n, transport in enumerate(transports)]
         for load in loads:
             load.start()
         last = _watch(rig, primary, output)
@@ -180,7 +180,7 @@ def _report(
     """Print and return the results. `lost`: violations that clients found after the boot from disk."""
     violations = [text for report in reports for text in report.violations]
     answered = sum(report.answered for report in reports)
-    silent = sum(report.silent for report in reports)
+    silent = sum(report.unanswered for report in reports)
     longest = max(report.longest_wait for report in reports)
     # The status was read up to a row's time before the kill, so more epochs may have been acked since, but not fewer.
     epochs_fit = last["acked_epoch"] <= standby["committed_epoch"]

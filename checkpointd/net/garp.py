@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.net import tc
 from checkpointd.net.rtnetlink import Netlink
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,7 +36,7 @@ def request(mac: str, vlan: int | None = None) -> bytes:
     return frame.ljust(_SHORTEST + len(tag), b"\0")
 
 
-def announce(guests: Mapping[str, str]) -> dict[str, str]:
+def announce(guests: Mapping[str, str]) -> dict[str, Problem]:
     """Send one request for each interface of a guest, in each of its VLANs. `guests` maps interface names to the
     guest's MAC addresses. Interfaces that do not exist or are not bridged are skipped.
 
@@ -46,10 +47,10 @@ def announce(guests: Mapping[str, str]) -> dict[str, str]:
     for name, mac in guests.items():
         try:
             if not _announce(name, mac):
-                pending[name] = "its bridge port is not forwarding"
+                pending[name] = Problem("port-not-forwarding", "The bridge port is not forwarding.")
         except OSError as error:
             if tc.index_of(name) is not None:  # else the interface has gone meanwhile
-                pending[name] = str(error)
+                pending[name] = Problem("announce-failed", f"The kernel returned an error: {error}.")
     return pending
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.util.netlink import NLM_F_DUMP, NetlinkSocket, attribute, read_attributes
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -47,14 +48,24 @@ class Interface:
     is_vif: bool  # it is up, and a guest sends on it
 
 
-def describe(peer: str) -> str:
-    """Describe how guests share the link from this host to `peer`, an address or host name. Returns "" if they do not,
-    or if `peer` is this host. If the link cannot be determined, returns a text that reports this.
+def check(peer: str) -> Problem | None:
+    """Check whether guests can send on the link from this host to `peer`, an address or host name. A link that cannot
+    be determined is a problem too.
     """
     try:
         return sharing(*_query(peer))
     except OSError as error:
-        return f"the link to {peer} could not be determined ({error.strerror}), so guests may share it"
+        return _problem(
+            "link-unknown", f"The link to {peer} could not be determined ({error.strerror}), so guests may share it."
+        )
+
+
+def _problem(code: str, cause: str) -> Problem:
+    return Problem(
+        code,
+        f"{cause} A guest that floods this link can get the primary's host fenced.",
+        "Replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority.",
+    )
 
 
 def _query(peer: str) -> tuple[dict[int, Interface], int]:
@@ -73,9 +84,9 @@ def _query(peer: str) -> tuple[dict[int, Interface], int]:
     return interfaces, _number(route, _RTA_OIF)
 
 
-def sharing(interfaces: Mapping[int, Interface], outgoing: int) -> str:
-    """Name the physical interfaces below the interface `outgoing` that guests send on too, and those guests' vifs.
-    Returns "" if there are none. Pure.
+def sharing(interfaces: Mapping[int, Interface], outgoing: int) -> Problem | None:
+    """Report the physical interfaces below the interface `outgoing` that guests send on too, and those guests' vifs.
+    Pure.
     """
     used = _uplinks(interfaces, outgoing)
     shared: set[int] = set()
@@ -86,9 +97,9 @@ def sharing(interfaces: Mapping[int, Interface], outgoing: int) -> str:
             shared |= common
             vifs.append(vif.name)
     if not shared:
-        return ""
+        return None
     names = ", ".join(f"{interfaces[index].name} (qdisc {interfaces[index].qdisc})" for index in sorted(shared))
-    return f"heartbeats share {names} with guest traffic from {', '.join(vifs)}"
+    return _problem("shared-link", f"Heartbeats share {names} with guest traffic from {', '.join(vifs)}.")
 
 
 def _uplinks(interfaces: Mapping[int, Interface], top: int) -> set[int]:

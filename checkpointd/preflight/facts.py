@@ -65,7 +65,7 @@ class PeerFacts:
     reply: CheckReply
     clock_ahead_ns: int  # how far its wall clock is ahead of ours
     bulk_problem: Problem | None = None
-    shared_link: str = ""  # describes how this host's guests share the replication link, if they do
+    shared_link: Problem | None = None  # this host's guests share the replication link
 
 
 @dataclass(frozen=True, slots=True)

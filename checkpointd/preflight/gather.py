@@ -133,7 +133,7 @@ def _generations(hypervisor: Hypervisor, state_dir: Path, info: DomainInfo) -> t
 def _embedded_domain(info: DomainInfo) -> DomainFacts:
     from checkpointd.hypervisor.embedded import toolstack
 
-    view = toolstack.look(info)
+    view = toolstack.query(info)
     return DomainFacts(
         info, None, "paused" if view.paused else "running", EngineFacts(None, alive=True) if view.engine else None
     )
@@ -220,7 +220,7 @@ def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, generation
     context = new_context()
     try:
         found = query_secondary(context, endpoint, keys, check, timeout)
-        peer: PeerFacts | CheckpointdError = replace(found, shared_link=shared_link.describe(endpoint.host))
+        peer: PeerFacts | CheckpointdError = replace(found, shared_link=shared_link.check(endpoint.host))
     except CheckpointdError as error:
         peer = error
     finally:

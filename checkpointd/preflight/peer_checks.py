@@ -45,12 +45,7 @@ def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
         yield ok("ports", f"{facts.config.secondary} responds on both ports.")
     for name, shared in (("link", peer.shared_link), ("peer link", reply.shared_link)):
         if shared:
-            yield warning(
-                name,
-                "shared-link",
-                f"{shared.removesuffix('.')}. A guest that floods this link can get the primary's host fenced.",
-                "Replicate over a dedicated link, or use a qdisc and switches that honour the heartbeats' priority.",
-            )
+            yield warning(name, shared.code, shared.message, shared.hint)
     yield _versions(reply, facts)
     if not isinstance(domain, CheckpointdError | None):
         if domain.engine and domain.engine.protects and domain.engine.secondary == facts.config.secondary:

@@ -422,7 +422,7 @@ class CheckReply:
     split_brain: _Problem | None = None  # why the secondary would refuse to replace its copy of the guest
     protected_from: _Text = ""  # the host of another domain with the guest's UUID that is protected here; "": none
     emulator: _ShortText = ""  # version of the device model (QEMU) for HVM guests, such as "7.2.22"; "": none
-    shared_link: _Text = ""  # how this host's guests share its link to the requesting host; "": they do not
+    shared_link: _Problem | None = None  # this host's guests share its link to the requesting host
     unverified: _Text = ""  # requirements of a failover that cannot be tested in advance
 
 

@@ -54,7 +54,7 @@ class BenchGuest(Closing):
 
     def step(self) -> int:
         """Return how many steps the guest has done since its start."""
-        return toolstack.look(self._info).step
+        return toolstack.query(self._info).step
 
     def rate(self, seconds: float) -> float:
         """Measure the guest's steps a second, for `seconds`."""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
+from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from tests.support import ROOT
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.processes import until
@@ -85,7 +85,7 @@ def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(tmp_
         for seed, address in enumerate([*hosts.addresses.values()] * CLIENTS):
             transport = UdpTransport(address)
             stack.callback(transport.close)
-            load = Load(transport, seed=seed, pause=THINK)
+            load = KvLoad(transport, seed=seed, pause=THINK)
             stack.callback(load.stop)
             load.start()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.demo.rig import Daemon, Rig
-from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
+from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.oracles.resources import ResourceUsage, resource_usage, status_of
 
@@ -66,7 +66,7 @@ def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
             primary.state("protected")
         address = next(word for word in kv.log.read_text().split() if word.startswith("127."))
         transports = [UdpTransport(address.rstrip(",")) for _ in range(CLIENTS)]
-        loads = [Load(transport, seed=SEED + n) for n, transport in enumerate(transports)]
+        loads = [KvLoad(transport, seed=SEED + n) for n, transport in enumerate(transports)]
         for load in loads:
             load.start()
         sampler = Sampler([kv, dirty, secondary, *primaries])

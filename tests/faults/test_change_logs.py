@@ -79,7 +79,7 @@ class Hosts:
 
     def client(self) -> KvClient:
         self._clients += 1
-        return KvClient(self.transport, f"client{self._clients}", patience=PATIENCE)
+        return KvClient(self.transport, f"client{self._clients}", timeout=PATIENCE)
 
     def save(self, prefix: str, count: int) -> None:
         client = self.client()

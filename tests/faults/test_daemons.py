@@ -67,13 +67,13 @@ class Site:
         return cls(rig, guest, info, UdpTransport(address))
 
     def client(self, name: str) -> KvClient:
-        return KvClient(self.transport, name, patience=TIMEOUT)
+        return KvClient(self.transport, name, timeout=TIMEOUT)
 
     def send(self, argv: str) -> None:
         self.transport.send(argv.encode())
 
-    def view(self) -> toolstack.GuestView:
-        return toolstack.look(self.info)
+    def view(self) -> toolstack.EmbeddedGuestState:
+        return toolstack.query(self.info)
 
     def wait_step(self) -> None:
         step = self.view().step
@@ -125,7 +125,7 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_primary_sigterm_leaves_the_guest_running_unprotected(site: Site) -> None:
     primary, secondary = site.protect()
-    assert site.view().shut
+    assert site.view().buffering
     for daemon in (primary, secondary):
         os.kill(daemon.pid, signal.SIGHUP)  # as if its terminal were closed
     until(lambda: all("SIGHUP" in daemon.tail() for daemon in (primary, secondary)), "the log lines for SIGHUP")
@@ -134,7 +134,7 @@ def test_primary_sigterm_leaves_the_guest_running_unprotected(site: Site) -> Non
     assert "Received SIGTERM, shutting down" in primary.tail()
     secondary.state("invalidated")
     view = site.view()
-    assert not view.shut
+    assert not view.buffering
     assert not view.engine
     assert site.client("after").set("key", "value").version == 1
 
@@ -226,7 +226,7 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
     assert refused.returncode == OwnershipError.exit_code
     assert "may fail over to it" in refused.stderr
     secondary.kill()
-    assert site.view().shut
+    assert site.view().buffering
     own = ExporterMetrics()
     own.blocked_guests = lambda: [(g["domain"], g["uuid"]) for g in held_alone(site.rig.run_dir, [])]
     sample = f'checkpointd_output_blocked{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
@@ -302,9 +302,9 @@ def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
     since = primary.catch_up()
     primary.state("disconnected")
     site.send("writer 1 set key value")
-    until(lambda: site.view().held, "a buffered reply")
+    until(lambda: site.view().buffered, "a buffered reply")
     site.wait_step()
-    assert site.view().shut
+    assert site.view().buffering
     assert status_of(site.rig, primary)["on_peer_loss"] == "block"
     site.rig.secondary(*QUICK).ready()
     primary.state("protected", since=since)
@@ -317,18 +317,18 @@ def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None
     os.kill(secondary.pid, signal.SIGSTOP)
     primary.state("disconnected")
     site.send("writer 1 set key value")
-    until(lambda: site.view().held, "a buffered reply")
-    assert site.view().shut
+    until(lambda: site.view().buffered, "a buffered reply")
+    assert site.view().buffering
     primary.catch_up()
     assert "unprotected" not in " ".join(primary.notifications)
     secondary.kill()
     primary.state("unprotected")
     assert site.client("writer").set("key", "value").version == 1
-    assert not site.view().shut
+    assert not site.view().buffering
     since = primary.catch_up()
     site.rig.secondary(*QUICK).ready()
     primary.state("protected", since=since)
-    until(lambda: site.view().shut, "output buffering")
+    until(lambda: site.view().buffering, "output buffering")
 
 
 def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> None:
@@ -367,7 +367,7 @@ def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -
     primary = site.rig.primary(DOMID, "--checkpoint-buffer", "1MiB")
     assert primary.wait() == ProtectionLostError.exit_code
     secondary.state("invalidated")
-    assert not site.view().shut
+    assert not site.view().buffering
     assert "Protection was aborted" in primary.tail()
     site.wait_step()
 
@@ -406,7 +406,7 @@ def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> No
     primary.state("protected")
     assert status_of(site.rig, primary)["term"] == 3
     with closing(UdpTransport(address)) as transport:
-        assert KvClient(transport, "writer", patience=TIMEOUT).set("key", "value").version == 1
+        assert KvClient(transport, "writer", timeout=TIMEOUT).set("key", "value").version == 1
 
 
 def test_replica_on_disk_fails_over_and_kept_image_verifies(site: Site, tmp_path: Path) -> None:

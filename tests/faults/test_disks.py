@@ -162,8 +162,8 @@ def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None
     guest.kill()
     standby.wait(guest, "active")
     activated = pair.activated(guest)
-    step = toolstack.look(activated).step
-    until(lambda: toolstack.look(activated).step > step + 300, "writes of the promoted guest")
+    step = toolstack.query(activated).step
+    until(lambda: toolstack.query(activated).step > step + 300, "writes of the promoted guest")
     run_dir = pair.directory / "run"
     assert not prove_guest(run_dir, activated.domid).difference
     send_signal(activated.host.pid, signal.SIGKILL)
@@ -173,7 +173,7 @@ def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None
     process, booted = toolstack.create(
         BootConfig(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE, state_dir=state)
     )
-    until(lambda: process.poll() is not None or toolstack.look(booted).step > 1000, "a guest that has read its disk")
+    until(lambda: process.poll() is not None or toolstack.query(booted).step > 1000, "a guest that has read its disk")
     assert process.poll() is None
     process.kill()
     process.communicate()

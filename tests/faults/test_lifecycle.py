@@ -185,9 +185,9 @@ def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pai
     failpoints.arm("")
     engine.stop()
     wait_step(guest)
-    assert toolstack.look(guest.info).shut
+    assert toolstack.query(guest.info).buffering
     assert_new_engine_syncs(pair, guest, standby)
-    assert toolstack.look(guest.info).shut
+    assert toolstack.query(guest.info).buffering
 
 
 def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> None:
@@ -326,7 +326,7 @@ def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
     assert opened_when == ["invalidated"]
-    assert not toolstack.look(guest.info).shut
+    assert not toolstack.query(guest.info).buffering
     wait_step(guest)
 
 
@@ -377,7 +377,7 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     sent = engine.service._sender.sent_bytes
     assert sent > 1500 * PAGE
     toolstack.pause(guest.info)  # its memory no longer changes
-    step = toolstack.look(guest.info).step
+    step = toolstack.query(guest.info).step
     engine = pair.engine(guest, standby)
     engine.wait("protected")
     engine.committed()

@@ -70,7 +70,7 @@ KILLS = [
 @pytest.fixture
 def net(net: Network) -> Network:
     """The guest sends only the test's frames."""
-    net.guest.silence()
+    net.guest.disable_ipv6()
     return net
 
 
@@ -148,7 +148,7 @@ def test_hotplugged_interface_is_blocked_at_every_step_after_the_first(
 ) -> None:
     path = state.path_of(tmp_path, 1)
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
-    net.guest.silence()
+    net.guest.disable_ipv6()
     with net.guest.wire("eth1") as guest:
         kill_at(path, ["engine", "hold", "follow"], f"hold>{point}", guest)
         found = state.load(path)

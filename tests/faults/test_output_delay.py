@@ -90,7 +90,7 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair)
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == UnsupportedGuestError.exit_code
     assert "on the network" in str(engine.thread.ending.reason)
-    assert not toolstack.look(guest.info).shut
+    assert not toolstack.query(guest.info).buffering
     assert standby.driver(guest).machine.committed is None, "the replica must be invalid before the request is released"
 
 
@@ -104,7 +104,7 @@ def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_p
         engine = rig.primary(4, *via)
         engine.state("protected")
         with closing(UdpTransport(address)) as transport:
-            client = KvClient(transport, "user", patience=TIMEOUT)
+            client = KvClient(transport, "user", timeout=TIMEOUT)
             assert client.set("key", "before").version == 1
             link.rate = 5000
             engine.kill()

@@ -114,7 +114,7 @@ class Scenario:
 @pytest.fixture
 def net(net: Network) -> Network:
     """The guest sends only the test's frames."""
-    net.guest.silence()
+    net.guest.disable_ipv6()
     return net
 
 

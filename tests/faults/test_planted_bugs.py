@@ -11,8 +11,8 @@ import pytest
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import inputlog, toolstack
-from checkpointd.hypervisor.embedded.kv import Answer, Checker
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.kv import KvChecker, KvReply
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged
@@ -296,7 +296,7 @@ def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
 def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -> None:
     """A client receives a reply from an epoch that is lost with its host, so the write vanishes in the failover."""
     guest, standby, engine = pair.protected()
-    checker = Checker()
+    checker = KvChecker()
     client, checked = guest.client("writer"), "writer.key"
     checker.answer("set", checked, "old", client.set(checked, "old"))
     if planted:
@@ -320,9 +320,9 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
     if answer is not None:
         assert engine.acked < held
         step, version = int(answer.split()[2]), int(answer.split()[4])
-        checker.answer("set", checked, "new", Answer(step, "", version, "new"))
+        checker.answer("set", checked, "new", KvReply(step, "", version, "new"))
     else:
-        checker.silence("set", checked, "new")
+        checker.timed_out("set", checked, "new")
     guest.kill()
     standby.wait(guest, "active")
     checker.answer("get", checked, "", guest.client("reader").get(checked))
@@ -335,7 +335,7 @@ def _steps(standby: Standby, guest: Guest) -> dict[int, int]:
     commit = worker.commit
 
     def recording(part: Part) -> Any:
-        steps[part.epoch] = Context.parse(part[CONTEXT]).step
+        steps[part.epoch] = GuestContext.parse(part[CONTEXT]).step
         return commit(part)
 
     worker.commit = recording  # type: ignore[method-assign]  # the tap
@@ -422,7 +422,7 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     guest.kill()
     standby.wait(guest, "active", "failed")
     if standby.state(guest) == "failed":
-        assert "its device does not fit its memory" in standby.alarm(guest)
+        assert "its device state does not match its memory" in standby.alarm(guest)
         standby.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
     assert (standby.state(guest) == "failed") == bool(found)
     assert_detected(found, planted)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from checkpointd.hypervisor.embedded.lib import lib
-from checkpointd.hypervisor.embedded.replay import _newest, moment, replay
+from checkpointd.hypervisor.embedded.replay import _newest, disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -133,7 +133,7 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     monkeypatch.setattr(DiskStore, "_write_volumes", cut)
     until(cut_in_a_long_epoch, "a batch of many blocks")
     with closing(DiskStore(DirectFile(left[0]), {DISK: DirectFile(left[1])}, UndoFile(left[0], 0), untouched=True)):
-        step = moment(guest.logs[:1], left[1])
+        step = disk_step(guest.logs[:1], left[1])
         with replay(guest.logs[:1], step) as memory:
             wrong = memory.diff_disk(left[1])
     assert_detected(f"blocks {wrong} are not of step {step}" if wrong else "", planted)

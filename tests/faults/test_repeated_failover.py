@@ -47,7 +47,7 @@ def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
         standby = {host: host.secondary("--engine-restart-timeout", "0s").ready() for host in (a, b)}
         host, other, namespace = a, b, "primary"
         with closing(UdpTransport(address)) as transport:
-            client = KvClient(transport, "c", patience=TIMEOUT)
+            client = KvClient(transport, "c", timeout=TIMEOUT)
             for key in map(str, range(KEYS)):
                 client.set(key, "first")
                 client.save(key)

@@ -76,7 +76,7 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
     on.start_primary().state("protected")
     on.process_of("primary").kill()
     secondary.state("promoting")
-    assert on.guest_view().shut, "nothing may leave the old guest"
+    assert on.guest_view().buffering, "nothing may leave the old guest"
     assert on.clients.no_replies_for(0.3)
     secondary.state("failed")  # the old guest holds the address, so two guests never reply
     assert [place for place, _ in on.hosts()] == ["primary"]
@@ -84,7 +84,7 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
     assert check_exit(on.start_primary(), RefusedError.exit_code) == []
     view = on.guest_view()
     assert view.paused, "the returning engine stops its guest"
-    assert view.shut
+    assert view.buffering
     assert on.clients.no_replies_for(0.3)
 
     toolstack.destroy(view.info)

@@ -57,7 +57,7 @@ class Trace:
 
 def record(program: str, *, clients: int = 0) -> dict[str, object]:
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-    from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
+    from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
     from checkpointd.hypervisor.embedded.lib import ffi, lib
     from checkpointd.native import Bitmap
     from tests.bench.embedded_guest import DOMID, BenchGuest
@@ -71,7 +71,7 @@ def record(program: str, *, clients: int = 0) -> dict[str, object]:
         domain.output.unplug()  # nobody acks
         address = str(domain.info.config["address"])
         for number in range(clients):
-            load = Load(stack.enter_context(closing(UdpTransport(address))), seed=number)
+            load = KvLoad(stack.enter_context(closing(UdpTransport(address))), seed=number)
             load.start()
             stack.callback(load.stop)
         domain.enable_dirty_log()

@@ -1,3 +1,3 @@
-"""The embedded hypervisor runs each guest in a process of its own, with a dirty log, a p2m and a NIC. For tests, and
-where there is no Xen.
+"""A simulated hypervisor for tests and for hosts without Xen. Each guest is a process with a dirty log, a p2m and a
+NIC.
 """

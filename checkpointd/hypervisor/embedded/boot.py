@@ -1,8 +1,7 @@
-"""Runs a fresh embedded guest in this process. `checkpointd guest` does so, and so does a guest's host at a reboot.
+"""Boots an embedded guest in this process, for `checkpointd guest` and after a reboot.
 
-A reboot is the end of the domain and the beginning of another, with the next free domid, the same UUID and address, and
-fresh RAM. The process stays the same one (exec): so a fence that was made for the old domain still stops the new one,
-and no moment of a reboot can leave two guests with one UUID.
+A reboot creates a new domain with the next free domid, the same UUID and address, and new RAM. It keeps the process
+(exec), so a fence for the old domain also stops the new one, and two guests with one UUID can never exist.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, HostIdentity
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.domain_dir import DOMID_MAX, DomainDir
-from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, Build, Host
+from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError, UsageError
@@ -32,12 +31,12 @@ if TYPE_CHECKING:
 
 PORT_BASE = 47000  # UDP; by default a guest listens at 127.0.0.1, on the port PORT_BASE + domid
 MEMORY_MAX = 1 << 44  # bytes; frame numbers have 32 bits
-DISK_MAX = 1 << 30  # bytes; at boot the guest reads all that its disk has, and its input log gets a copy
+DISK_MAX = 1 << 30  # bytes; at boot the guest reads the entire disk, and the input log stores a copy
 
 
 @dataclass(frozen=True, slots=True)
 class BootConfig:
-    """Describes a guest that is to be run. Without `domid` it gets the first free one from `next_domid` on."""
+    """The configuration of a guest. Without `domid` it gets the first free one from `next_domid`."""
 
     namespace: str  # directory of the namespace
     program: str
@@ -48,18 +47,18 @@ class BootConfig:
     uuid: str = ""
     name: str = ""
     address: str = ""
-    output_limit: int = OUTPUT_LIMIT  # bytes of output that are held at most
+    output_limit: int = OUTPUT_LIMIT  # size of the output buffer in bytes
     paused: bool = False
-    term: int = 0  # in which a standby started the guest here, kept through reboots; 0: no standby did
+    term: int = 0  # the term in which a secondary promoted the guest here, kept across reboots; 0: none
     state_dir: str = ""  # has the guest's ownership record; "": the default state directory
     rebooting: bool = False  # the guest waits for the start gate to open, instead of failing
 
     def check(self) -> None:
-        """Check program, memory, disk and domid before the build. Raises a UsageError that lists all mistakes."""
+        """Validate program, memory, disk and domid. Raises a UsageError that lists all errors."""
         wrong = []
         if not lib.program_parse(self.program.encode(), ffi.new("struct program *")):
             wrong.append(
-                f"--program {self.program!r} is none of kv, dirty:PAGES, dirty:PAGES@RATE, disk:BLOCKS, "
+                f"--program {self.program!r} must be one of kv, dirty:PAGES, dirty:PAGES@RATE, disk:BLOCKS, "
                 "disk:BLOCKS@RATE and compute:PAGES"
             )
         if self.memory % PAGE_SIZE or not 16 * PAGE_SIZE <= self.memory <= MEMORY_MAX:
@@ -72,42 +71,42 @@ class BootConfig:
             raise UsageError("; ".join(wrong))
 
 
-def build(guest: BootConfig) -> Host:
-    """Make all that the guest needs: claim its domid, take its UDP address, lay out its RAM. Does not start it.
+def build(guest: BootConfig) -> GuestHost:
+    """Claim the guest's domid, bind its UDP address and initialise its RAM, without starting it.
     Raises OwnershipError if the start gate refuses the guest.
     """
     guest.check()
     namespace = Path(guest.namespace)
     if guest.domid is None:
-        place = DomainDir.claim_next(namespace, guest.next_domid)
+        domain_dir = DomainDir.claim_next(namespace, guest.next_domid)
     else:
-        place = DomainDir.claim(namespace, guest.domid)
+        domain_dir = DomainDir.claim(namespace, guest.domid)
     try:
         info = DomainInfo(
             uuid=guest.uuid or str(uuid4()),
-            domid=place.domid,
-            name=guest.name or f"guest-{place.domid}",
+            domid=domain_dir.domid,
+            name=guest.name or f"guest-{domain_dir.domid}",
             nr_pfns=guest.memory // PAGE_SIZE,
             ram_pages=guest.memory // PAGE_SIZE,
             hypervisor="embedded",
             host=HostIdentity("", 0, 0),  # the host fills in its own
             config={
                 "program": guest.program,
-                "address": guest.address or f"127.0.0.1:{PORT_BASE + place.domid}",
+                "address": guest.address or f"127.0.0.1:{PORT_BASE + domain_dir.domid}",
                 "output_limit": guest.output_limit,
                 "term": guest.term,
             },
             disks={volume.NAME: guest.disk} if guest.disk else {},
         )
-        _pass_gate(guest, replace(info, host=place.identity()))
-        memory_fd = os.memfd_create(f"checkpointd-guest-{place.domid}", os.MFD_CLOEXEC)
+        _check_start_gate(guest, replace(info, host=domain_dir.identity()))
+        memory_fd = os.memfd_create(f"checkpointd-guest-{domain_dir.domid}", os.MFD_CLOEXEC)
         try:
             os.truncate(memory_fd, guest.memory)
-            host = Host(place, Build(info, memory_fd, guest.state_dir))
+            host = GuestHost(domain_dir, HostConfig(info, memory_fd, guest.state_dir))
         finally:
             os.close(memory_fd)
     except BaseException:
-        place.close()
+        domain_dir.close()
         raise
     try:
         host.boot()
@@ -117,8 +116,8 @@ def build(guest: BootConfig) -> Host:
     return host
 
 
-def _pass_gate(guest: BootConfig, info: DomainInfo) -> None:
-    """Take the guest through the start gate, as Xen's hotplug scripts do, and create its disk if it has none."""
+def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
+    """Check the start gate, as Xen's hotplug scripts do, and create the guest's disk if it is missing."""
     namespace = Path(guest.namespace)
     records = OwnershipStore(Path(guest.state_dir) if guest.state_dir else paths.state_dir(), namespace.name)
     if guest.rebooting:
@@ -135,8 +134,8 @@ def _pass_gate(guest: BootConfig, info: DomainInfo) -> None:
     )
 
 
-def announce(host: Host) -> None:
-    """Print one line that says that the guest runs, and how to reach it."""
+def announce(host: GuestHost) -> None:
+    """Print one line with the running guest's identity and address."""
     info = host.info
     sys.stdout.write(
         f"guest {info.name} runs: domid {info.domid}, uuid {info.uuid}, {info.nr_pfns * PAGE_SIZE >> 20} MiB, "
@@ -145,24 +144,20 @@ def announce(host: Host) -> None:
     sys.stdout.flush()
 
 
-def show(host: Host) -> None:
-    """Let `ps` and `pkill` show this process as if an operator had started it."""
-    info, namespace = host.info, host.place.directory.parent.name
+def set_title(host: GuestHost) -> None:
+    """Set the process title to the equivalent `checkpointd guest` command, for `ps` and `pkill`."""
+    info, namespace = host.info, host.domain_dir.directory.parent.name
     set_process_title("checkpointd", "guest", "--domid", str(info.domid), "--namespace", namespace, "--name", info.name)
 
 
 def run(guest: BootConfig) -> EndReason:
-    """Build a guest and run it to its end. If the guest reboots, this does not return: the process replaces itself
-    (exec) by one that runs the guest anew.
-    """
+    """Boot a guest and run it until it ends. After a reboot this does not return, because the process calls exec."""
     host = build(guest)
     return run_host(host, guest, lambda: announce(host))
 
 
-def run_host(host: Host, guest: BootConfig, started: Callable[[], None]) -> EndReason:
-    """Run the guest of a Host that was built before, to its end, as run() does. `started` is called once the guest
-    runs. `guest` describes the guest, so that it can be built anew if it reboots.
-    """
+def run_host(host: GuestHost, guest: BootConfig, started: Callable[[], None]) -> EndReason:
+    """Like run(), for an existing host. Calls `started` once the guest runs. `guest` is used for a reboot."""
     info = host.info
     try:
         host.start(paused=guest.paused)
@@ -188,13 +183,11 @@ def run_host(host: Host, guest: BootConfig, started: Callable[[], None]) -> EndR
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the guest that the one argument describes (a BootConfig as JSON), to its end. Reboots and create() start
-    this.
-    """
+    """Run the guest described by the only argument, a BootConfig as JSON. Used by reboots and toolstack.create()."""
     guest = BootConfig(**json.loads(argv[0]))
     try:
         host = build(guest)
-        show(host)
+        set_title(host)
         run_host(host, guest, lambda: announce(host))
     except CheckpointdError as error:
         sys.stderr.write(f"checkpointd guest: {error}\n")

@@ -1,4 +1,4 @@
-"""Connects an engine to an embedded guest. Implements Domain of hypervisor/base.py."""
+"""The Domain, Disks and OutputBuffer interfaces (hypervisor/base.py, net/base.py) for an embedded guest."""
 
 from __future__ import annotations
 
@@ -35,14 +35,10 @@ if TYPE_CHECKING:
     from checkpointd.util.problem import Problem
 
 
-# -------------------------------------------------------------------- disks
-# The disk of an embedded guest, as the attached engine sees it. Implements Disks of hypervisor/base.py.
-#
-# The guest's host has the disk (csrc/disk.h). It shares the memory of its recorder with the engine.
-
-
-IN_ORDER = 4096  # regions in one order, so that it is no longer than a message may be
+COPY_BATCH = 4096  # regions per request, to stay within the maximum message size
 ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cost little
+# s; timeout of is_alive(). A host replies within milliseconds. If it is stopped or starved, so is its guest.
+ALIVE_TIMEOUT = 0.5
 
 
 def tracker_of(info: DomainInfo, era_file: Path) -> Tracker:
@@ -58,17 +54,16 @@ def tracker_of(info: DomainInfo, era_file: Path) -> Tracker:
 
 
 class EmbeddedDisks:
-    """The recorded disk of one embedded guest, until the domain is closed."""
+    """The disk of an embedded guest. The guest's host serves it (csrc/disk.h), and shares its write log."""
 
     def __init__(
-        self, order: Callable[[Message], Message], tracker: Tracker, memory: int, wanted: int, file: int, size: int
+        self, send: Callable[[Message], Message], tracker: Tracker, memory: int, wanted: int, file: int, size: int
     ) -> None:
-        """Take over the descriptors: the recorder's memory, the eventfd that says that it is half full, and the disk's
-        file, which may be larger than the disk's `size` in bytes. `order` sends a command to the guest's host. Raises
-        NativeError.
+        """Take ownership of the descriptors: the write log, its half-full eventfd, and the disk's file, which may be
+        larger than the disk's `size` in bytes. `send` sends a request to the guest's host. Raises NativeError.
         """
         self.trackers = {0: tracker}
-        self._order = order
+        self._request = send
         self._wanted = wanted
         self._file = file
         self._size = size
@@ -87,12 +82,12 @@ class EmbeddedDisks:
         return self._recorder
 
     def watch(self) -> None:
-        self._order({"op": "watch-disk"})
+        self._request({"op": "watch-disk"})
 
     def copy(self, disk: int, regions: Sequence[int]) -> None:
         assert disk == 0, "an embedded guest has one disk"
-        for at in range(0, len(regions), IN_ORDER):
-            self._order({"op": "copy-disk", "regions": [*regions[at : at + IN_ORDER]]})
+        for at in range(0, len(regions), COPY_BATCH):
+            self._request({"op": "copy-disk", "regions": [*regions[at : at + COPY_BATCH]]})
 
     def read(self, disk: int, region: int) -> bytes:
         assert disk == 0, "an embedded guest has one disk"
@@ -112,15 +107,11 @@ class EmbeddedDisks:
         os.close(self._file)
 
 
-# -------------------------------------------------------------------- output
-# Holds and releases the output of an embedded guest. Implements OutputBuffer of net/base.py.
-#
-# The guest's host has the packets (hypervisor/embedded/csrc/nic.c). The engine shares the words that say which of them
-# may leave (csrc/packet_ring.h). So a call changes a word there, and wakes the host.
-
-
 class EmbeddedOutput:
-    """The held output of one embedded guest. Any thread may call the methods until the domain is closed."""
+    """The output buffer of an embedded guest. Any thread may call the methods until the domain is closed.
+
+    The packets are in the guest's host (csrc/nic.c). Each call updates the shared ring state and wakes the host.
+    """
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -134,16 +125,16 @@ class EmbeddedOutput:
         return sys.maxsize  # each packet carries the number of its epoch
 
     def plug(self) -> None:
-        lib.client_hold(self._attached())
+        lib.client_plug(self._attached())
 
     def release(self, closed: int) -> None:
         lib.client_release(self._attached(), closed)
 
     def unplug(self) -> None:
-        lib.client_open_output(self._attached())
+        lib.client_unplug(self._attached())
 
     def fileno(self) -> int:
-        return int(lib.client_waits(self._attached()))
+        return int(lib.client_pending_fd(self._attached()))
 
     def stats(self) -> OutputStats:
         stats = ffi.new("struct control_stats *")
@@ -154,33 +145,28 @@ class EmbeddedOutput:
         return {"udp": self.stats().dropped_packets}  # an embedded guest has one card, which is a UDP socket
 
     def detach(self) -> None:
-        """Refuse all further calls, because the domain is closed. Packets that are held stay held."""
+        """Refuse further calls, because the domain is closed. Buffered packets stay buffered."""
         self._client = None
 
     def _attached(self) -> Any:
         if self._client is None:
-            raise HypervisorError("the output buffer is detached: its domain was closed")
+            raise HypervisorError("The output buffer is detached: its domain is closed.")
         return self._client
 
 
-# s that is_alive() waits for the host. A host answers within milliseconds. If it is stopped or gets no processor for
-# longer, its guest does not run either.
-ANSWER_TIME = 0.5
-
-
 class EmbeddedDomain:
-    """One embedded guest with the engine that is attached to it, as long as the connection to the guest's host is open.
-    Any thread may call the methods, one at a time. Only the epoch loop may use the native table.
+    """An engine's attachment to an embedded guest, which lasts while the connection to the guest's host is open. Calls
+    must be serialised. Only the epoch loop may use the native table.
     """
 
     def __init__(self, info: DomainInfo) -> None:
         """Attach to the guest. Raises DomainBusyError, HostLostError or HypervisorError."""
-        self._lock = threading.Lock()  # one order at a time on the connection
+        self._lock = threading.Lock()  # one request at a time on the connection
         try:
             self._connection = protocol.connect(Path(info.host.control))
         except OSError as error:
             raise HypervisorError(
-                f"the host of domain {info.domid} (pid {info.host.pid}) does not answer: {error}"
+                f"Cannot connect to the host of domain {info.domid} (pid {info.host.pid}): {error}."
             ) from error
         try:
             answer, descriptors = protocol.call(self._connection, {"op": "attach"})
@@ -215,7 +201,7 @@ class EmbeddedDomain:
             reason = os.strerror(ffi.errno)
             for fd in descriptors:
                 os.close(fd)
-            raise HypervisorError(f"cannot attach to domain {self._info.domid}: {reason}")
+            raise HypervisorError(f"Cannot attach to domain {self._info.domid}: {reason}.")
         return client
 
     def _arm_faults(self) -> None:
@@ -238,7 +224,7 @@ class EmbeddedDomain:
     @property
     def table(self) -> int:
         if self._client is None:
-            raise HypervisorError("the domain is closed")
+            raise HypervisorError("The domain is closed.")
         return int(ffi.cast("uintptr_t", lib.client_table(self._client)))
 
     @property
@@ -272,12 +258,12 @@ class EmbeddedDomain:
         return records.static_records()
 
     def enable_dirty_log(self) -> None:
-        """Begin the dirty log. Raises HypervisorError if it is on already, as the Xen adapter does."""
+        """Enable the dirty log. Raises HypervisorError if it is already enabled, as the Xen backend does."""
         self._call({"op": "enable-log"})
 
     def ended(self) -> EndReason | None:
         if self._ended is None and self._client is not None:
-            # The host writes its reason before it hangs up, so this order of looking never misses one.
+            # The host writes the reason before it hangs up, so checking in this order never misses one.
             hung_up = lib.client_hung_up(self._client)
             stats = ffi.new("struct control_stats *")
             lib.control_read_stats(lib.client_control(self._client), stats)
@@ -286,16 +272,14 @@ class EmbeddedDomain:
 
     def is_alive(self) -> bool:
         try:
-            with closing(protocol.connect(Path(self._info.host.control), ANSWER_TIME)) as connection:
+            with closing(protocol.connect(Path(self._info.host.control), ALIVE_TIMEOUT)) as connection:
                 protocol.call(connection, {"op": "info"})
         except (OSError, HypervisorError):
             return False
         return self.ended() is None
 
     def fileno(self) -> int:
-        """Return the descriptor of the connection to the host. Between orders it is readable only once the host hangs
-        up.
-        """
+        """Return the connection to the host. Between requests it becomes readable only when the host hangs up."""
         return self._connection.fileno()
 
     def pause(self) -> None:
@@ -310,7 +294,7 @@ class EmbeddedDomain:
         """
         if self._connection.fileno() < 0:
             return
-        self.ended()  # asked now, because our own detaching will look like a hang-up of the host
+        self.ended()  # now, because after detaching the host would appear to have hung up
         client, self._client = self._client, None
         with suppress(HypervisorError):
             self._call({"op": "detach"})

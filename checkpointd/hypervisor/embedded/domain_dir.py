@@ -1,9 +1,9 @@
-"""The *place* of an embedded guest: a directory RUN/embedded/NAMESPACE/DOMID, which one host at a time can claim.
+"""The runtime directory of an embedded guest, RUN/embedded/NAMESPACE/DOMID. One host at a time can claim it.
 
-lock         locked (flock) by the host as long as it lives, so that a dead host's place is free at once
-control      socket on which the host takes orders (protocol.py)
-domain.json  the guest's DomainInfo, by which others find the guest
-input.log    the guest's input log (inputlog.py). It stays for replay; the next host here renames it to input.log.old
+lock         locked (flock) by the host, so the directory is free as soon as the host dies
+control      the host's control socket (protocol.py)
+domain.json  the guest's DomainInfo, for discovery
+input.log    the guest's input log (inputlog.py). It is kept for replay; the next host renames it to input.log.old
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DOMID_MAX = 0x7FEF  # the highest that Xen gives to a domain (DOMID_FIRST_RESERV
 
 
 def namespace_directory(namespace: str, run_dir: Path | None = None) -> Path:
-    """Return the directory of a namespace, as an absolute path, because other processes are told of sockets in it."""
+    """Return the directory of a namespace. The path is absolute, because socket paths go to other processes."""
     return (run_dir or paths.run_dir()).absolute() / "embedded" / namespace
 
 
@@ -41,8 +41,8 @@ class DomainDir:
 
     @classmethod
     def claim(cls, namespace: Path, domid: int) -> DomainDir:
-        """Claim the place of `domid`. What a dead host has left there is removed, except its input log. Raises
-        DomainBusyError if a live host has the place.
+        """Claim the directory of `domid`, and remove a dead host's files except its input log. Raises DomainBusyError
+        if a running host has claimed it.
         """
         paths.private(namespace)
         directory = paths.private(namespace / str(domid))
@@ -52,57 +52,54 @@ class DomainDir:
         except OSError as error:
             os.close(lock)
             raise DomainBusyError(
-                f"domain {domid} is running already in {namespace}: "
-                "end it first, or take another --domid or --namespace"
+                f"Domain {domid} is already running in {namespace}. Stop it, or use another --domid or --namespace."
             ) from error
-        place = cls(directory, lock)
-        place.control.unlink(missing_ok=True)
-        place.domain_json.unlink(missing_ok=True)
+        domain_dir = cls(directory, lock)
+        domain_dir.control.unlink(missing_ok=True)
+        domain_dir.domain_json.unlink(missing_ok=True)
         with suppress(FileNotFoundError):
-            place.input_log.rename(directory / "input.log.old")
-        return place
+            domain_dir.input_log.rename(directory / "input.log.old")
+        return domain_dir
 
     @classmethod
     def claim_next(cls, namespace: Path, first: int) -> DomainDir:
-        """Claim the place of the first free domid from `first` on. Raises DomainBusyError if none is free."""
+        """Claim the directory of the first free domid from `first`. Raises DomainBusyError if none is free."""
         for domid in range(first, DOMID_MAX + 1):
             with suppress(DomainBusyError):
                 return cls.claim(namespace, domid)
-        raise DomainBusyError(f"no domid from {first} to {DOMID_MAX} is free in {namespace}: end a guest")
+        raise DomainBusyError(f"No domid from {first} to {DOMID_MAX} is free in {namespace}. Stop a guest.")
 
     @property
     def domid(self) -> int:
         return int(self.directory.name)
 
     def identity(self) -> HostIdentity:
-        """Return the identity of this process, which is the host of the guest in this place."""
+        """Return the identity of this process as the guest's host."""
         return identify(control=str(self.control))
 
     def publish(self, info: DomainInfo) -> None:
-        """Write domain.json, so that others find the guest. The file gets its name only once it is complete, so that
-        nobody reads half of it.
-        """
+        """Write domain.json atomically, so that other processes can find the guest."""
         temporary = self.domain_json.with_suffix(".new")
         temporary.write_text(json.dumps(asdict(info)), encoding="utf-8")
         temporary.rename(self.domain_json)
 
     def close(self) -> None:
-        """Give the place up, so that another host can claim it. The input log stays."""
+        """Release the directory. The input log is kept."""
         self.domain_json.unlink(missing_ok=True)
         self.control.unlink(missing_ok=True)
         os.close(self._lock)
 
 
 def parse_info(fields: dict[str, object]) -> DomainInfo:
-    """Make a DomainInfo from the fields that asdict() has made of one."""
-    host = HostIdentity(**fields["host"])  # type: ignore[arg-type]  # checked where it was made: our own host
+    """Convert the result of asdict() back to a DomainInfo."""
+    host = HostIdentity(**fields["host"])  # type: ignore[arg-type]  # written by a trusted host
     return DomainInfo(**{**fields, "host": host})  # type: ignore[arg-type]  # as above
 
 
 def read_all(run_dir: Path | None = None) -> list[tuple[str, DomainInfo]]:
     """Return the guests of all namespaces, each with its namespace's name."""
     everywhere = namespace_directory("", run_dir)
-    return [(place.name, info) for place in sorted(everywhere.glob("*")) for info in read_domains(place)]
+    return [(path.name, info) for path in sorted(everywhere.glob("*")) for info in read_domains(path)]
 
 
 def options_for(namespace: str, info: DomainInfo) -> str:
@@ -111,10 +108,10 @@ def options_for(namespace: str, info: DomainInfo) -> str:
 
 
 def read_domains(namespace: Path) -> list[DomainInfo]:
-    """Return all guests of a namespace whose host lives, in the order of their domids."""
+    """Return the guests of a namespace whose host is running, sorted by domid."""
     found = []
     for path in namespace.glob("*/domain.json"):
-        with suppress(OSError, ValueError, TypeError, KeyError):  # it went, or was never a domain's
+        with suppress(OSError, ValueError, TypeError, KeyError):  # removed meanwhile, or not a domain's file
             info = parse_info(json.loads(path.read_text(encoding="utf-8")))
             if is_listening(Path(info.host.control)):
                 found.append(info)

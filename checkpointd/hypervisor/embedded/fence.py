@@ -14,50 +14,49 @@ from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import is_listening
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, open_pidfd, proc_shows_own_namespace
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import HostIdentity
 
-LOOK = 1.0  # s to wait for the host's first answer; it takes a millisecond, and a host that is stopped gives none
-
-
-MOVED = "another host has its place by now"  # a guest that reboots moves to the place of the next free domid
+FIRST_REPLY_TIMEOUT = 1.0  # s; a host replies within a millisecond, unless it is stopped
+# After a reboot the guest moves to the directory of the next free domid, and another host may claim the old one.
+SOCKET_REUSED = "control-socket-reused"
 
 
 class EmbeddedFence(Fence):
     """Stops the host of one embedded guest, and with it the guest.
 
-    The host counts as fenced only once its process has been seen to exit. With the process the guest's threads and its
-    socket are gone, so that the guest neither runs nor sends. To see the exit, a pidfd of the host is held from the
-    beginning of the session. fence() asks the host to destroy the guest, kills the host if it does not obey, and in
-    both cases waits on the pidfd until the host has exited.
+    The host counts as fenced only after its process has exited, which ends the guest's threads and closes its socket. A
+    pidfd of the host is held from the start of the session. fence() requests the destruction of the guest, kills the
+    host if that fails, and waits on the pidfd.
     """
 
     def __init__(self, host: HostIdentity) -> None:
         self._host = host
-        self._here = host.boot_id == boot_id()  # the host is on this machine, in this boot of it
-        self._pidfd = open_pidfd(host) if self._here else None  # None although _here: the host was gone already
-        answer = self._order("info", LOOK) if self._pidfd is not None else ""
-        # Number of this session's engine; None: not known.
-        self._engine = None if isinstance(answer, str) else int(answer["engine"])
+        self._here = host.boot_id == boot_id()  # on this machine, and in the current boot
+        self._pidfd = open_pidfd(host) if self._here else None  # None although _here: the host had already exited
+        reply = None if self._pidfd is None else self._request("info", FIRST_REPLY_TIMEOUT)
+        # The number of this session's engine; None: unknown.
+        self._engine = int(reply["engine"]) if isinstance(reply, dict) else None
 
     def probe(self, timeout: float) -> HostStatus:
         if not self._here:
-            return HostStatus(None, None, "the host is on another machine, or of another boot of this one")
+            return HostStatus(None, None, "the host is on another machine, or belongs to an earlier boot")
         if self._gone(0):
             return HostStatus(False, False, f"the host (pid {self._host.pid}) has exited")
-        answer = self._order("info", timeout)
-        # Where the socket could never be reached, as from a mount namespace without it, its absence says nothing.
-        reached = self._engine is not None
-        if reached and (answer == MOVED or (isinstance(answer, str) and not is_listening(Path(self._host.control)))):
-            return HostStatus(True, False, "the host lives, and its guest has rebooted", another_engine=True)
-        if isinstance(answer, str):
-            return HostStatus(True, None, f"the host (pid {self._host.pid}) lives, but {answer}")
-        engine = int(answer["engine"])
+        reply = self._request("info", timeout)
+        if isinstance(reply, Problem):
+            # A missing socket proves nothing if it was never reachable, for example from another mount namespace.
+            reached = self._engine is not None
+            if reached and (reply.code == SOCKET_REUSED or not is_listening(Path(self._host.control))):
+                return HostStatus(True, False, "the host is running, and its guest has rebooted", another_engine=True)
+            return HostStatus(True, None, f"the host (pid {self._host.pid}) is running. {reply}")
+        engine = int(reply["engine"])
         another = engine != 0 and self._engine not in (None, engine)
         which = "another" if another else "an" if engine else "no"
-        detail = f"the host lives, {which} engine is attached, step {answer['step']}"
+        detail = f"the host is running, {which} engine is attached, step {reply['step']}"
         return HostStatus(True, engine != 0, detail, another_engine=another)
 
     def fence(self, timeout: float) -> FenceResult:
@@ -65,43 +64,40 @@ class EmbeddedFence(Fence):
         if not self._here:
             return FenceResult(
                 False,
-                "the guest's host is on another machine, or of another boot of this one, and cannot be stopped "
-                "from here: make sure that it is off, then activate by hand",
+                "the guest's host is on another machine, or belongs to an earlier boot, and cannot be stopped from "
+                "here. Make sure that it is off, then run `checkpointd failover --force`",
             )
         if self._gone(0):
             return FenceResult(True, f"the host (pid {host.pid}) had exited")
         deadline = time.monotonic() + timeout
-        # Half of the time for the order; a host that is stopped or stuck needs the other half to be killed.
-        answer = self._order("destroy", timeout / 2)
-        how = "destroyed the guest at our order" if not isinstance(answer, str) else "was killed"
-        # A host that obeys should exit now: wait for that, but not for ever.
-        if isinstance(answer, str) or not self._gone(timeout / 4):
+        # Half of the time for the request; the other half is needed to kill a host that is stopped or hung.
+        failed = isinstance(self._request("destroy", timeout / 2), Problem)
+        how = "was killed" if failed else "destroyed the guest on request"
+        if failed or not self._gone(timeout / 4):
             assert self._pidfd is not None, "it was not gone"
             if not proc_shows_own_namespace():  # another process may have its pid by now
                 return FenceResult(
                     False,
-                    f"the host (pid {host.pid}) does not obey, and cannot be told from other processes: /proc is that "
-                    "of another PID namespace. Mount this one's (mount -t proc proc /proc), and start this daemon anew",
+                    f"the host (pid {host.pid}) is unresponsive, and cannot be identified: /proc belongs to another "
+                    "PID namespace. Run `mount -t proc proc /proc`, and restart this daemon",
                 )
             try:
                 signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
             except ProcessLookupError:
-                pass  # it has exited meanwhile: seen below
+                pass  # it has exited meanwhile, which is detected below
             except PermissionError:
                 return FenceResult(
-                    False, f"the host (pid {host.pid}) belongs to another user: stop it, or run as its user or root"
+                    False, f"the host (pid {host.pid}) belongs to another user. Stop it, or run as that user or root"
                 )
         if self._gone(max(0.0, deadline - time.monotonic())):
             return FenceResult(True, f"the host (pid {host.pid}) {how} and has exited")
-        return FenceResult(
-            False, f"the host (pid {host.pid}) did not exit within {timeout:g} s: kill it, then try again"
-        )
+        return FenceResult(False, f"the host (pid {host.pid}) did not exit within {timeout:g} s. Kill it, then retry")
 
     def close(self) -> None:
         if self._pidfd is not None:
             os.close(self._pidfd)
         self._pidfd = None
-        self._here = False  # a closed fence proves nothing any more
+        self._here = False  # a closed fence must not report success
 
     def _gone(self, timeout: float) -> bool:
         """Return whether the host's process has exited, reaped or not. Waits for the exit for `timeout` s at most."""
@@ -111,14 +107,14 @@ class EmbeddedFence(Fence):
         poll.register(self._pidfd, select.POLLIN)
         return bool(poll.poll(timeout * 1000))
 
-    def _order(self, op: str, timeout: float) -> dict[str, Any] | str:
-        """Give the host an order. Returns the host's answer, or says why there is none."""
+    def _request(self, op: str, timeout: float) -> dict[str, Any] | Problem:
+        """Send a request to the host. Returns the reply, or the reason why there is none."""
         if not self._host.control:
-            return "it takes no orders"
+            return Problem("no-control-socket", "The host has no control socket.")
         try:
             with closing(protocol.connect(Path(self._host.control), timeout)) as connection:
                 if protocol.peer(connection) != self._host.pid:
-                    return MOVED
+                    return Problem(SOCKET_REUSED, "The control socket now belongs to another host.")
                 return protocol.call(connection, {"op": op})[0]
         except (OSError, HypervisorError) as error:
-            return f"does not answer ({error})"
+            return Problem("host-unresponsive", f"The host does not answer ({error}).")

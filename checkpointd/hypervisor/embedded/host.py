@@ -1,8 +1,8 @@
-"""Hosts one embedded guest in this process: builds it, takes orders on a control socket, and ends when the guest ends.
+"""Hosts one embedded guest in this process, and serves its control socket until the guest ends.
 
-The guest runs in threads of C (csrc/host.h). The Python thread only takes orders. At most one engine is attached. When
-the engine's connection closes, because the engine detaches or dies, its mappings and the dirty log go, and the guest
-runs on. The guest's output stays held or open, as it was (invariant 5).
+The guest runs in native threads (csrc/host.h); the Python thread only serves requests. At most one engine is attached.
+When the engine detaches or dies, its mappings and the dirty log are dropped and the guest continues. The output stays
+plugged or unplugged as it was (invariant 5).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from checkpointd.daemon import paths
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.embedded import inputlog, protocol
 from checkpointd.hypervisor.embedded.lib import HOST_POINTS, arm, check, ffi, lib
-from checkpointd.hypervisor.embedded.volume import BLOCK, NAME, Volume
+from checkpointd.hypervisor.embedded.volume import BLOCK, NAME, EmbeddedVolume
 from checkpointd.util import failpoints
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 
@@ -33,13 +33,12 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.embedded.domain_dir import DomainDir
     from checkpointd.hypervisor.embedded.protocol import Message
 
-# Bytes of output that a host holds at most until the engine releases it. At a thousand answers a second this lasts for
-# minutes, if the standby does not ack.
+# The default size of the output buffer in bytes. At 1000 replies per second it lasts for minutes without an ack.
 OUTPUT_LIMIT = 16 << 20
-# Seconds that an activated guest waits until its UDP address is free. The old host had that address, and the fence has
-# seen the old host's process exit. The kernel may still be cleaning up after it.
+# Seconds that a promoted guest waits for its UDP address. The old host has exited, but the kernel may still be closing
+# its socket.
 BIND_TIMEOUT = 5.0
-BIND_RETRY = 0.01  # seconds between two tries; no event tells that an address has become free
+BIND_RETRY = 0.01  # seconds between attempts; there is no event for an address becoming free
 
 REASONS = {
     lib.END_POWEROFF: EndReason.POWEROFF,
@@ -60,7 +59,7 @@ def bind(address: str, timeout: float = 0.0) -> socket.socket:
         if not 0 <= int(port) <= 65535:  # getaddrinfo takes it modulo 65536
             raise ValueError(f"there is no port {port}")
     except (ValueError, OSError) as error:
-        raise HypervisorError(f"the guest's address {address!r} is not HOST:PORT: {error}") from error
+        raise HypervisorError(f"The guest's address {address!r} is not HOST:PORT: {error}.") from error
     udp = socket.socket(family, kind, protocol_)
     while True:
         try:
@@ -71,48 +70,50 @@ def bind(address: str, timeout: float = 0.0) -> socket.socket:
                 continue
             udp.close()
             raise HypervisorError(
-                f"the guest's address {address} cannot be taken ({error.strerror}): "
-                "end who uses it, or give the guest another with --listen"
+                f"Cannot bind the guest's address {address}: {error.strerror}. "
+                "Stop the process that uses it, or choose another address with --listen."
             ) from error
         return udp
 
 
 @dataclass(frozen=True, slots=True)
-class Build:
-    """What a Host is built from: the guest's description and memory. The Host fills in `info.host` and `info.domid`."""
+class HostConfig:
+    """The guest's description and memory. The host fills in `info.host` and `info.domid`."""
 
     info: DomainInfo
     memory_fd: int  # file with the guest's RAM
     state_dir: str  # see BootConfig
-    populated: bytes | None = None  # bitmap of the pages with memory behind them; None: all have
-    base_step: int = 0  # step of the replica from which the guest goes on; 0: a fresh guest
-    devices: bytes = b""  # the state of the replica's device; b"": as it is when the machine is switched on
+    populated: bytes | None = None  # bitmap of the populated pages; None: all
+    base_step: int = 0  # the replica's step, at which the guest resumes; 0: a new guest
+    devices: bytes = b""  # the replica's device state; b"": the power-on state
 
 
-class Host:
+class GuestHost:
     """One embedded guest with its threads and its control socket. run() returns when the guest has ended."""
 
-    def __init__(self, place: DomainDir, build: Build, bind_timeout: float = 0.0) -> None:
+    def __init__(self, domain_dir: DomainDir, build: HostConfig, bind_timeout: float = 0.0) -> None:
         config, nr_pfns = build.info.config, build.info.nr_pfns
-        self.place = place
+        self.domain_dir = domain_dir
         self._selector = selectors.DefaultSelector()
         self._engine: socket.socket | None = None  # the attached engine's connection
         self._engines = 0  # how many engines have attached so far
-        # Balloon orders that wait for their turn: who asked, whether the guest gets pages (or gives them), which pfns.
-        self._orders: deque[tuple[socket.socket, bool, list[int]]] = deque()
-        self._ordered: socket.socket | None = None  # who gets the answer to the order under way
+        # Queued balloon requests: the connection, whether to populate (or release) the pages, and the pfns.
+        self._balloon_queue: deque[tuple[socket.socket, bool, list[int]]] = deque()
+        self._balloon_client: socket.socket | None = None  # the connection that waits for the current balloon request
         self._pointer: Any = None
         disk = build.info.disks.get(NAME, 0)
-        self._volume: Volume | None = None
-        # The log must be there before the guest consumes anything, the address after everything that can fail.
+        self._volume: EmbeddedVolume | None = None
+        # Create the log before the guest receives any input. Bind the address after everything else that can fail.
         start = inputlog.header(build.info.uuid, build.base_step, nr_pfns, str(config["program"]), disk // BLOCK)
-        input_log = os.open(place.input_log, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        input_log = os.open(
+            domain_dir.input_log, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600
+        )
         udp = None
         try:
             os.write(input_log, start)
             if disk:
                 state_dir = Path(build.state_dir) if build.state_dir else paths.state_dir()
-                self._volume = Volume(place.directory.parent, build.info.uuid, disk, state_dir)
+                self._volume = EmbeddedVolume(domain_dir.directory.parent, build.info.uuid, disk, state_dir)
             failpoints.point("host.before-bind")
             udp = bind(str(config["address"]), bind_timeout)
             populated = ffi.NULL if build.populated is None else ffi.from_buffer("uint64_t[]", build.populated)
@@ -126,12 +127,12 @@ class Host:
                 int(config["output_limit"]),
             )
             if pointer == ffi.NULL:
-                raise HypervisorError(f"no memory for a guest of {nr_pfns} pages: {os.strerror(ffi.errno)}")
+                raise HypervisorError(f"Cannot create a guest of {nr_pfns} pages: {os.strerror(ffi.errno)}.")
             if self._volume is not None:
-                check(lib.host_add_disk(pointer, disk, *self._volume.hand_over()), "the guest's disk cannot be served")
+                check(lib.host_add_disk(pointer, disk, *self._volume.hand_over()), "Cannot serve the guest's disk")
             if build.base_step:
-                taken = lib.guest_take_devices(pointer.machine, build.devices, len(build.devices))
-                check(taken, "the replica is torn, because its device does not fit its memory; it must not be run")
+                taken = lib.guest_load_devices(pointer.machine, build.devices, len(build.devices))
+                check(taken, "The replica is torn: its device state does not match its memory")
         except BaseException:
             os.close(input_log)
             if udp is not None:
@@ -141,18 +142,18 @@ class Host:
             raise
         udp.detach()  # host_new() has taken over this descriptor, and that of the log
         self._pointer = pointer
-        self.info = replace(build.info, domid=place.domid, host=place.identity())
+        self.info = replace(build.info, domid=domain_dir.domid, host=domain_dir.identity())
         arm(
             HOST_POINTS, {"kill": os.getpid(), "stop": os.getpid()}, lambda rule: int(lib.host_add_fault(pointer, rule))
         )
 
     def boot(self) -> None:
-        """Lay out the RAM of a fresh guest. Raises HypervisorError if the program does not fit."""
+        """Initialise the RAM of a new guest. Raises HypervisorError if the program does not fit."""
         program, uuid = str(self.info.config["program"]), UUID(self.info.uuid).bytes
         disk = f" with a disk of {self._pointer.disk.blocks} blocks" if self.info.disks else ""
         check(
             lib.host_boot(self._pointer, program.encode(), uuid),
-            f"the program {program!r} does not fit a guest of {self.info.nr_pfns} pages{disk}",
+            f"The program {program!r} does not fit a guest of {self.info.nr_pfns} pages{disk}",
         )
 
     @property
@@ -164,22 +165,22 @@ class Host:
         return int(self._stats().ram_pages)
 
     def start(self, *, paused: bool = False) -> None:
-        """Open the control socket, run the guest, and let others find it."""
-        self._listener = protocol.listen(self.place.control)
+        """Open the control socket, start the guest, and publish it."""
+        self._listener = protocol.listen(self.domain_dir.control)
         self._watch(self._listener, self._accept)
-        self._watch_fd(self._pointer.done, self._guest_said)
-        check(lib.host_start(self._pointer, paused), "the guest cannot be started")
-        self.place.publish(self._info())
+        self._watch_fd(self._pointer.done, self._on_guest_event)
+        check(lib.host_start(self._pointer, paused), "Cannot start the guest")
+        self.domain_dir.publish(self._info())
         failpoints.point("host.started")
 
     def run(self) -> EndReason:
-        """Take orders until the guest ends. SIGTERM and SIGINT destroy it."""
+        """Serve requests until the guest ends. SIGTERM and SIGINT destroy it."""
         with self._signals():
             while (reason := self.ended()) is None:
                 if self._pointer.failure:
                     raise HypervisorError(
-                        "the guest's host cannot go on (its input log or its disk cannot be written, or its memory is "
-                        f"no guest's): {os.strerror(-self._pointer.failure)}"
+                        f"The guest's host has failed: {os.strerror(-self._pointer.failure)}. Its input log or disk "
+                        "cannot be written, or its memory holds no guest."
                     )
                 for key, _ in self._selector.select():
                     key.data()
@@ -189,18 +190,18 @@ class Host:
         return REASONS.get(self._stats().ended)
 
     def close(self) -> None:
-        """Free the guest and all that it has. Output that was released is still sent; held output is lost."""
+        """Free the guest. Released output is still sent; buffered output is lost."""
         lib.host_end(self._pointer, lib.END_DESTROYED)  # does nothing to a guest that has ended
-        self._detach()  # first, because the engine looks for the reason as soon as its connection closes
+        self._detach()  # first, because the engine reads the reason as soon as its connection closes
         for key in list(self._selector.get_map().values()):
             if isinstance(key.fileobj, socket.socket):
                 key.fileobj.close()
         self._selector.close()
-        if self._volume is not None and lib.disk_settle(ffi.addressof(self._pointer.disk)) == 0:
+        if self._volume is not None and lib.disk_drain(ffi.addressof(self._pointer.disk)) == 0:
             self._volume.stop()
         lib.host_free(self._pointer)
         self._pointer = None
-        self.place.close()
+        self.domain_dir.close()
 
     # ---- the loop ----
 
@@ -213,8 +214,8 @@ class Host:
 
     @contextmanager
     def _signals(self) -> Iterator[None]:
-        """Let SIGTERM and SIGINT end the guest, and ignore SIGHUP, which a closing terminal sends. The signals come
-        through a socket, because one that arrives just before select() would otherwise wait for the next event.
+        """Destroy the guest on SIGTERM and SIGINT, and ignore SIGHUP from a closing terminal. Signals arrive through a
+        socket, because one that arrives just before select() would otherwise be delayed until the next event.
         """
         ours, theirs = socket.socketpair()
         theirs.setblocking(False)
@@ -233,7 +234,7 @@ class Host:
             theirs.close()
 
     def _accept(self) -> None:
-        with suppress(OSError):  # whoever came has gone again
+        with suppress(OSError):  # the client has already disconnected
             connection, _ = self._listener.accept()
             self._watch(connection, lambda: self._serve(connection))
 
@@ -247,31 +248,31 @@ class Host:
             return
         request, descriptors = message
         for fd in descriptors:
-            os.close(fd)  # no order has any
+            os.close(fd)  # no request carries descriptors
         try:
-            self._obey(connection, request)
+            self._handle(connection, request)
         except (HypervisorError, OSError) as error:
-            # OSError: such as no descriptor left for one more engine.
+            # OSError: for example, no descriptor left for another engine.
             self._answer(connection, protocol.failure(error))
         except (KeyError, TypeError, ValueError, OverflowError) as error:
-            self._answer(connection, {"error": f"not an order: {error!r}"})
+            self._answer(connection, {"error": f"Malformed request: {error!r}."})
 
     def _answer(self, connection: socket.socket, answer: Message, fds: tuple[int, ...] = ()) -> None:
-        with suppress(OSError):  # it has gone; its end of file is on the way
+        with suppress(OSError):  # the client has disconnected; end of file follows
             protocol.send(connection, answer, fds)
 
     def _hung_up(self, connection: socket.socket) -> None:
         if connection is self._engine:
             self._detach()
-        if connection is self._ordered:
-            self._ordered = None
-        self._orders = deque(order for order in self._orders if order[0] is not connection)
+        if connection is self._balloon_client:
+            self._balloon_client = None
+        self._balloon_queue = deque(request for request in self._balloon_queue if request[0] is not connection)
         self._selector.unregister(connection)
         connection.close()
 
-    # ---- orders ----
+    # ---- requests ----
 
-    def _obey(self, connection: socket.socket, request: Message) -> None:
+    def _handle(self, connection: socket.socket, request: Message) -> None:
         answer: Message = {}
         match request["op"]:
             case "info":
@@ -280,15 +281,15 @@ class Host:
                 self._attach(connection)
                 return
             case "detach":
-                self._need_engine(connection)
+                self._require_engine(connection)
                 self._detach()
             case "enable-log":
-                self._need_engine(connection)
-                check(lib.host_enable_log(self._pointer), "the dirty log is on already")
+                self._require_engine(connection)
+                check(lib.host_enable_log(self._pointer), "The dirty log is already enabled")
             case "watch-disk" | "copy-disk" as op:
-                self._need_engine(connection)
+                self._require_engine(connection)
                 if self._volume is None:
-                    raise HypervisorError("this guest has no disk")
+                    raise HypervisorError("This guest has no disk.")
                 disk = ffi.addressof(self._pointer.disk)
                 if op == "watch-disk":
                     lib.disk_watch(disk)
@@ -297,35 +298,33 @@ class Host:
                     lib.disk_copy(disk, regions, len(regions))
             case "next-era":
                 if self._volume is None:
-                    raise HypervisorError("this guest has no disk")
+                    raise HypervisorError("This guest has no disk.")
                 answer = {"era": lib.disk_next_era(ffi.addressof(self._pointer.disk))}
             case "pause" | "unpause" as op:
                 lib.host_pause(self._pointer, op == "pause")
             case "balloon":
                 pfns = [int(p) for p in request["pfns"]]
                 if not all(0 <= pfn < self.info.nr_pfns for pfn in pfns):
-                    raise HypervisorError(
-                        f"pfns of this guest are from 0 to {self.info.nr_pfns - 1}, not all of those given"
-                    )
-                self._orders.append((connection, bool(request["in"]), pfns))
-                self._next_order()
+                    raise HypervisorError(f"Invalid pfn: the pfns of this guest are from 0 to {self.info.nr_pfns - 1}.")
+                self._balloon_queue.append((connection, bool(request["in"]), pfns))
+                self._next_balloon()
                 return
             case "destroy":
                 lib.host_end(self._pointer, lib.END_DESTROYED)
             case other:
-                raise HypervisorError(f"this host knows no order {other!r}: is it of another version?")
+                raise HypervisorError(f"Unknown request {other!r}. The guest's host may be of another version.")
         self._answer(connection, answer)
 
     def _attach(self, connection: socket.socket) -> None:
         if self._engine is not None:
             raise DomainBusyError(
-                f"domain {self.info.domid} is protected by another engine already: end that one first"
+                f"Domain {self.info.domid} is already protected by another engine. Stop that engine first."
             )
         mapper = ffi.new("int *")
-        check(lib.host_attach(self._pointer, mapper), "cannot attach")
+        check(lib.host_attach(self._pointer, mapper), "Cannot attach")
         self._engine = connection
         self._engines += 1
-        # Read-only from here on, whatever the engine asks for: it must not be able to write the guest.
+        # Pass a read-only descriptor, so that the engine cannot write to guest memory.
         memory = _read_only(int(self._pointer.machine.fd))
         host = self._pointer
         disk = None if self._volume is None else _read_only(host.disk.fd)
@@ -334,7 +333,16 @@ class Host:
             self._answer(
                 connection,
                 {"info": asdict(self._info()), "era_file": self._volume and str(self._volume.era_file)},
-                (memory, host.control_fd, host.kick, host.note, host.nic.leaves, host.nic.waits, mapper[0], *of_disk),
+                (
+                    memory,
+                    host.control_fd,
+                    host.kick,
+                    host.notify,
+                    host.nic.wake_fd,
+                    host.nic.pending_fd,
+                    mapper[0],
+                    *of_disk,
+                ),
             )
         finally:
             for fd in (memory, mapper[0], *of_disk[:1]):
@@ -344,28 +352,28 @@ class Host:
         lib.host_detach(self._pointer)
         self._engine = None
 
-    def _need_engine(self, connection: socket.socket) -> None:
+    def _require_engine(self, connection: socket.socket) -> None:
         if connection is not self._engine:
-            raise HypervisorError("only the attached engine may ask for this")
+            raise HypervisorError("Only the attached engine may send this request.")
 
-    def _next_order(self) -> None:
-        """Give the guest the next balloon order, unless one is under way. Each is a step of the guest."""
-        if self._ordered is None and self._orders:
-            connection, inwards, pfns = self._orders[0]
+    def _next_balloon(self) -> None:
+        """Submit the next balloon request, unless one is pending. Each is one step of the guest."""
+        if self._balloon_client is None and self._balloon_queue:
+            connection, inwards, pfns = self._balloon_queue[0]
             if lib.host_balloon(self._pointer, inwards, pfns, len(pfns)) == 0:
-                self._ordered = connection
-                self._orders.popleft()
+                self._balloon_client = connection
+                self._balloon_queue.popleft()
 
-    def _guest_said(self) -> None:
+    def _on_guest_event(self) -> None:
         lib.event_drain(self._pointer.done)
         changed = lib.host_balloon_result(self._pointer)
         if changed >= 0:
-            if self._ordered is not None:
-                self._answer(self._ordered, {"changed": changed})
-            self._ordered = None
-            self._next_order()
+            if self._balloon_client is not None:
+                self._answer(self._balloon_client, {"changed": changed})
+            self._balloon_client = None
+            self._next_balloon()
 
-    # ---- views ----
+    # ---- status ----
 
     def _stats(self) -> Any:
         stats = ffi.new("struct control_stats *")
@@ -382,12 +390,12 @@ class Host:
             "engine": 0 if self._engine is None else self._engines,  # number of the attached engine; 0: none is
             "step": stats.step,
             "paused": bool(stats.paused),
-            "shut": bool(stats.output.plugged),
-            "held": stats.output.buffered_frames,
+            "buffering": bool(stats.output.plugged),
+            "buffered": stats.output.buffered_frames,
             "dropped": stats.output.dropped_frames,
         }
 
 
 def _read_only(fd: int) -> int:
-    """Open the file of a descriptor once more, for somebody who must not write to it."""
+    """Reopen the file of a descriptor read-only."""
     return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)

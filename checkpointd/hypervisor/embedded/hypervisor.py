@@ -1,4 +1,4 @@
-"""Finds, attaches to, ends and starts embedded guests. Implements Hypervisor of hypervisor/base.py."""
+"""The Hypervisor and Restorer interfaces (hypervisor/base.py) for embedded guests."""
 
 from __future__ import annotations
 
@@ -28,13 +28,9 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo, EndReason, Replica
 
 
-# -------------------------------------------------------------------- restorer
-# Starts an embedded guest from its replica. Implements Restorer of hypervisor/base.py.
-
-
 class EmbeddedRestorer:
-    """Starts one embedded guest from its replica, whose image becomes the guest's memory. The process that will run the
-    guest is started beforehand, while epochs still arrive, so that start() is quick.
+    """Starts one embedded guest from its replica, whose image becomes the guest's memory. The host process is started
+    in advance, while epochs still arrive, so that start() is fast.
     """
 
     def __init__(self, hypervisor: EmbeddedHypervisor, state_dir: Path | None = None) -> None:
@@ -44,10 +40,10 @@ class EmbeddedRestorer:
         self._incoming: EmbeddedIncoming | None = None
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
-        """Do nothing, because start() gets the description, too."""
+        """Do nothing: start() also receives the description."""
 
     def prepare(self, info: DomainInfo, replica: Replica) -> None:
-        if self._incoming is not None and not self._incoming.waits:
+        if self._incoming is not None and not self._incoming.is_waiting:
             self.discard()
         if self._incoming is None:
             self._incoming = self._hypervisor.prepare(info, replica.fd, self._state_dir)
@@ -57,7 +53,7 @@ class EmbeddedRestorer:
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
         if not replica.is_complete:
-            raise StateError("the replica is not one whole epoch: it is not started")
+            raise StateError("Cannot start the guest: the replica is not a complete epoch.")
         self.prepare(info, replica)
         assert self._incoming is not None
         try:
@@ -65,14 +61,14 @@ class EmbeddedRestorer:
                 replica.context, replica.devices, bytes(replica.populated), paused=paused, term=info.promoted_term
             )
         except BaseException:
-            self.discard()  # the next try begins with a fresh domain
+            self.discard()  # a retry starts with a new process
             raise
         self._incoming = None
         return started
 
     def resume(self, left: FailoverRecord) -> int:
-        """Find the guest that an earlier process of the secondary has started, and return its domid. A domain with its
-        UUID is certainly that guest, because one that was not started has ended with its creator.
+        """Return the domid of the guest that an earlier secondary process has started. A domain with its UUID must be
+        that guest, because a host process that was never started exits with its creator.
         """
         for info in self._hypervisor.domains():
             if info.uuid == left.uuid:
@@ -83,11 +79,11 @@ class EmbeddedRestorer:
         return None
 
     def check_can_restore(self, info: DomainInfo, in_memory: int) -> Problem | None:
-        """Rehearse a start, and check that this host has enough memory left for pages that are all zero in the replica:
-        they take memory once the guest writes to them.
+        """Check that a host process can start, and that there is enough memory for the replica's zero pages, which are
+        allocated when the guest writes to them.
         """
-        if lack := self._hypervisor.check_can_restore(""):
-            return lack
+        if problem := self._hypervisor.check_can_restore(""):
+            return problem
         more, free = info.ram_pages * PAGE_SIZE - in_memory, available_memory()
         if in_memory and more > free:
             return Problem(
@@ -124,9 +120,9 @@ class EmbeddedHypervisor:
 
     def __init__(self, namespace: str, run_dir: Path | None = None) -> None:
         self.namespace = namespace_directory(namespace, run_dir)
-        self._rehearsing = threading.Lock()  # guards the next two
-        self._rehearsed = 0.0  # when the last rehearsal began; monotonic, s
-        self._lacks = ""  # why that rehearsal failed; "": it did not
+        self._check_lock = threading.Lock()  # protects the next two
+        self._checked_at = 0.0  # start of the last check_can_restore(); monotonic, s
+        self._problem: Problem | None = None  # its result
         self._run_dir = run_dir
 
     @property
@@ -147,21 +143,21 @@ class EmbeddedHypervisor:
         for info in domains:
             if domid in (None, info.domid) and uuid in (None, info.uuid):
                 return info
-        for namespace, info in read_all(self._run_dir):  # it may live in another namespace
+        for namespace, info in read_all(self._run_dir):  # it may be in another namespace
             if domid in (None, info.domid) and uuid in (None, info.uuid):
-                if namespace == self.namespace.name:  # it has appeared since the first look
+                if namespace == self.namespace.name:  # it has appeared since the first scan
                     return info
                 raise NoSuchDomainError(
-                    f"domain {info.domid} ({info.name}) lives in the namespace {namespace}, not in "
-                    f"{self.namespace.name}: add --namespace {namespace}"
+                    f"Domain {info.domid} ({info.name}) is in the namespace {namespace}, not in "
+                    f"{self.namespace.name}. Add --namespace {namespace}."
                 )
         wanted = " ".join(
             text for text in (f"domid {domid}" if domid is not None else "", f"UUID {uuid}" if uuid else "") if text
         )
         there = ", ".join(f"{info.domid} ({info.name}, {info.uuid})" for info in domains) or "none"
         raise NoSuchDomainError(
-            f"no embedded guest with {wanted} in {self.namespace} (guests there: {there}): start one with "
-            "`checkpointd guest`"
+            f"No embedded guest with {wanted} in {self.namespace} (guests there: {there}). "
+            "Start one with `checkpointd guest`."
         )
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
@@ -169,7 +165,7 @@ class EmbeddedHypervisor:
         return True
 
     def attach(self, domid: int, *, output_limit: int | None = None) -> EmbeddedDomain:
-        """Attach an engine. `output_limit` has no effect, because the guest's host holds the output (port.py)."""
+        """Attach an engine. `output_limit` has no effect, because the guest's host buffers the output."""
         return EmbeddedDomain(self.find(domid=domid))
 
     def unblock_output(self, info: DomainInfo) -> None:
@@ -180,24 +176,24 @@ class EmbeddedHypervisor:
         """Return None always, because nothing is left of an embedded guest that has ended."""
 
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
-        """Do nothing: the guest's host has cleaned up, and has run the guest anew if that rebooted."""
+        """Do nothing: the guest's host has cleaned up, and has restarted the guest after a reboot."""
 
     def destroy(self, info: DomainInfo) -> None:
         toolstack.destroy(info)
 
     def require_secondary_host(self) -> None:
-        """Do nothing: no setting keeps a host from being a standby of embedded guests."""
+        """Do nothing: any host can be the secondary for embedded guests."""
 
     def check_can_restore(self, config: str) -> Problem | None:
-        """Rehearse the start of a guest. Callers that come while a rehearsal
-        runs share the next one, so that a secondary with many guests need not rehearse for each.
+        """Check that a host process can start. Callers that arrive during a check share the next one, so that a
+        secondary with many guests does not start a process for each.
         """
-        asked = time.monotonic()
-        with self._rehearsing:
-            if self._rehearsed < asked:
-                self._rehearsed = time.monotonic()
-                self._lacks = incoming.rehearse(self.namespace)
-            return Problem("guest-host-failed", self._lacks) if self._lacks else None
+        requested = time.monotonic()
+        with self._check_lock:
+            if self._checked_at < requested:
+                self._checked_at = time.monotonic()
+                self._problem = incoming.check_can_start(self.namespace)
+            return self._problem
 
     def unverified(self, config: str) -> list[str]:
         return []

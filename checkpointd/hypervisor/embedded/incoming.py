@@ -1,9 +1,8 @@
-"""Starts an embedded guest from a replica. The process that will run the guest is started early, and waits.
+"""Starts an embedded guest from a replica, in a host process that was started in advance.
 
-So an activation need not wait for a Python interpreter to start. The waiting process has the replica's image and a
-socket to its creator, the secondary, and nothing else: no place, no address and no input log. If its creator dies or
-discards it, it exits and leaves nothing behind. Once start() has been called, it is the guest's host like any other,
-and outlives its creator.
+A failover thus does not wait for a Python interpreter to start. The waiting process has only the replica's image and a
+socket to the secondary: no domain directory, address or input log. It exits without a trace if the secondary dies or
+discards it. After start() it is an ordinary guest host, and outlives the secondary.
 """
 
 from __future__ import annotations
@@ -25,9 +24,10 @@ from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir, parse_info
-from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, Build, Host
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, GuestHost, HostConfig
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
+from checkpointd.util.problem import Problem
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
@@ -35,57 +35,55 @@ if TYPE_CHECKING:
 
     from checkpointd.hypervisor.embedded.protocol import Message
 
-# Seconds that start() waits for an answer. The process waits for the guest's address for up to BIND_TIMEOUT. Before
-# that its interpreter may still have to start, if the process is new.
+# Seconds that start() waits for the reply: BIND_TIMEOUT, plus time for the interpreter of a new process to start.
 START_TIMEOUT = BIND_TIMEOUT + 10.0
-DISCARD_TIMEOUT = 5.0  # seconds that the waiting process has to exit; it has nothing else to do
-# Codecs that the process loads before it waits. Python reads them from its library at their first use, and that may be
-# gone from the disk when the guest is activated.
+DISCARD_TIMEOUT = 5.0  # seconds for the idle waiting process to exit
+# Codecs to preload. Python loads them on first use, and its library may have been removed by the time of a failover.
 CODECS = ("ascii", "idna")
-REHEARSAL_TIMEOUT = 10.0  # seconds; to start an interpreter and load all modules takes a third of a second
+START_CHECK_TIMEOUT = 10.0  # seconds; starting an interpreter and loading all modules takes a third of a second
 
 
-def _command(order: Message) -> tuple[str, ...]:
-    """Return the command line of a process that runs main() of this module with this order."""
-    return module_command("checkpointd.hypervisor.embedded.incoming", json.dumps(order))
+def _command(config: Message) -> tuple[str, ...]:
+    """Return the command line that runs main() of this module with this argument."""
+    return module_command("checkpointd.hypervisor.embedded.incoming", json.dumps(config))
 
 
-def rehearse(namespace: Path) -> str:
-    """Try whether a guest could be started in this namespace, and say why not; "": it could. A process does the trying:
-    it loads all that a guest's host needs, writes a file into the namespace's directory, and exits.
+def check_can_start(namespace: Path) -> Problem | None:
+    """Check that a guest could be started in this namespace. Runs a process that loads all modules of a guest host,
+    writes a file in the namespace's directory, and exits.
     """
     try:
         done = subprocess.run(
-            _command({"rehearse": str(namespace)}),
+            _command({"check": str(namespace)}),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
-            timeout=REHEARSAL_TIMEOUT,
+            timeout=START_CHECK_TIMEOUT,
             text=True,
             errors="replace",
         )
     except subprocess.TimeoutExpired:
-        said = f"it was not ready within {REHEARSAL_TIMEOUT:g} s"
+        cause = f"it was not ready within {START_CHECK_TIMEOUT:g} s"
     except OSError as error:
-        said = f"{error.filename}: {error.strerror}"
+        cause = f"{error.filename}: {error.strerror}"
     else:
         if done.returncode == 0:
-            return ""
+            return None
         lines = (done.stderr.strip() or f"exit code {done.returncode}").splitlines()
-        said = next((line for line in reversed(lines) if "Error" in line), lines[-1])  # of a traceback
-    return f"the process that would run an activated guest cannot be started here: {said}"
+        cause = next((line for line in reversed(lines) if "Error" in line), lines[-1])  # of a traceback
+    return Problem("guest-host-failed", f"The process that would run the guest after a failover cannot start: {cause}.")
 
 
 class EmbeddedIncoming:
-    """A process that waits to run a guest, as its creator sees it. start() has it run the guest; discard() ends it."""
+    """The secondary's handle for a waiting host process. start() runs the guest in it; discard() ends it."""
 
     def __init__(self, info: DomainInfo, memory_fd: int, namespace: Path, state_dir: Path | None = None) -> None:
         size = os.fstat(memory_fd).st_size
         if size < info.nr_pfns * PAGE_SIZE:
-            raise HypervisorError(f"the image of {info.name} has {size} octets, too short for {info.nr_pfns} pages")
+            raise HypervisorError(f"The image of {info.name} has {size} bytes, too short for {info.nr_pfns} pages.")
         self._nr_pfns = info.nr_pfns
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        order = {
+        config = {
             "info": asdict(info),
             "namespace": str(namespace),
             "memory": memory_fd,
@@ -94,12 +92,12 @@ class EmbeddedIncoming:
         }
         try:
             self._process = subprocess.Popen(
-                _command(order),
+                _command(config),
                 pass_fds=(memory_fd, theirs.fileno()),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
-                start_new_session=True,  # what ends our terminal or unit must not end the guest
+                start_new_session=True,  # signals to this process group must not end the guest
             )
         except BaseException:
             self._socket.close()
@@ -108,33 +106,32 @@ class EmbeddedIncoming:
             theirs.close()
 
     @property
-    def waits(self) -> bool:
-        """Whether the process still lives and waits. If not, call discard() and make another."""
+    def is_waiting(self) -> bool:
+        """Whether the process is still running. If not, call discard() and create another."""
         return self._process.poll() is None
 
     def start(
         self, context: bytes, devices: bytes, populated: bytes, *, paused: bool = False, term: int = 0
     ) -> DomainInfo:
-        """Have the process run the guest, and return the guest's description. `context` and `devices`: the state beside
-        the memory, as of the replica's epoch. `populated`: the bitmap of pages with memory. If this raises, it has
-        ended the process.
+        """Start the guest and return its description. `context` and `devices` belong to the replica's epoch, and
+        `populated` is its bitmap of populated pages. On failure the process is killed.
         """
         try:
             if len(populated) != (self._nr_pfns + 63) // 64 * 8:
-                raise HypervisorError(f"a populated bitmap of {len(populated)} octets does not fit the guest")
-            answer = self._order_start((context, devices, populated), paused, term)
+                raise HypervisorError(f"A populated bitmap of {len(populated)} bytes does not fit the guest.")
+            answer = self._request_start((context, devices, populated), paused, term)
         except BaseException:
-            self._process.kill()  # it may be starting yet, and must not write to memory that is to be started again
+            self._process.kill()  # it may still be starting, and must not write to an image that will be reused
             self.discard()
             raise
         self._socket.close()
-        # The guest's process outlives this one. Until then this one is its parent, and has to wait for its end.
+        # The guest's process may outlive this one, which must reap it otherwise.
         BackgroundCall("guest-reaper").start(self._process.wait)
         return parse_info(answer["info"])
 
-    def _order_start(self, state: tuple[bytes, bytes, bytes], paused: bool, term: int) -> protocol.Message:
-        """Send the order to start, and wait for the answer. The state travels in a memfd, because the bitmap of pages
-        of a large guest does not fit a message.
+    def _request_start(self, state: tuple[bytes, bytes, bytes], paused: bool, term: int) -> protocol.Message:
+        """Send the start request and wait for the reply. The state is passed in a memfd, because a large guest's bitmap
+        does not fit in a message.
         """
         blob = os.memfd_create("checkpointd-start", os.MFD_CLOEXEC)
         try:
@@ -158,45 +155,41 @@ class EmbeddedIncoming:
             self._process.wait()
 
 
-def _check_memory(info: DomainInfo, context: Context, memory_fd: int, populated: bytes) -> None:
-    """Raise HypervisorError unless context and RAM are this guest's, and of the same step. Otherwise the replica is not
-    a whole epoch.
-    """
+def _check_memory(info: DomainInfo, context: GuestContext, memory_fd: int, populated: bytes) -> None:
+    """Raise HypervisorError unless the context and the RAM belong to this guest and to the same step."""
     if (context.uuid, context.nr_pfns, context.program) != (info.uuid, info.nr_pfns, info.config["program"]):
-        raise HypervisorError(f"the context is of another guest ({context}) than {info.uuid}")
+        raise HypervisorError(f"The context belongs to another guest ({context}), not to {info.uuid}.")
     if not populated[0] & 1:
-        raise HypervisorError("the replica has no first page: it is no embedded guest's")
+        raise HypervisorError("The replica has no first page, so it holds no embedded guest.")
     with mmap.mmap(memory_fd, PAGE_SIZE, access=mmap.ACCESS_READ) as page:
         magic, step = page[:8], int.from_bytes(page[8:16], "little")
     if magic != b"CKGUEST1" or step != context.step:
-        raise HypervisorError(
-            f"the replica is torn: its context is of step {context.step}, its memory of step {step}; it must not be run"
-        )
+        raise HypervisorError(f"The replica is torn: its context is of step {context.step}, its memory of step {step}.")
 
 
 def _claim(namespace: Path, domid: int) -> DomainDir:
-    """Claim the place of the domid that the guest had, or of the next one that is free in this namespace."""
+    """Claim the directory of the guest's previous domid, or of the next free one."""
     with suppress(DomainBusyError):
         return DomainDir.claim(namespace, domid)
     return DomainDir.claim_next(namespace, domid + 1)
 
 
-def _build(build: Build, namespace: Path) -> Host:
-    place = _claim(namespace, build.info.domid)
+def _build(build: HostConfig, namespace: Path) -> GuestHost:
+    domain_dir = _claim(namespace, build.info.domid)
     try:
-        # Nobody reads the standard output of this process any more: write it to a file in the guest's place.
-        with (place.directory / "host.log").open("ab") as file:
+        # Redirect standard output and error to a file, because they have no reader.
+        with (domain_dir.directory / "host.log").open("ab") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
-        return Host(place, build, BIND_TIMEOUT)
+        return GuestHost(domain_dir, build, BIND_TIMEOUT)
     except BaseException:
-        place.close()
+        domain_dir.close()
         raise
 
 
-def _rehearse(namespace: Path) -> int:
+def _run_check(namespace: Path) -> int:
     try:
-        file = paths.private(namespace) / f"rehearsal-{os.getpid()}"
+        file = paths.private(namespace) / f"check-{os.getpid()}"
         try:
             file.write_bytes(bytes(PAGE_SIZE))
         finally:
@@ -208,31 +201,31 @@ def _rehearse(namespace: Path) -> int:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Wait for the order to start, and then run the guest to its end. The one argument describes the guest and its
-    image, as JSON. If it comes from rehearse(), this only tries what a guest's host needs, and returns.
+    """Wait for the start request, then run the guest until it ends. The only argument describes the guest and its
+    image, as JSON. For check_can_start() it only runs the check.
     """
     for name in CODECS:
         codecs.lookup(name)
-    order = json.loads(argv[0])
-    if "rehearse" in order:
-        return _rehearse(Path(order["rehearse"]))
-    memory_fd, namespace = order["memory"], Path(order["namespace"])
+    config = json.loads(argv[0])
+    if "check" in config:
+        return _run_check(Path(config["check"]))
+    memory_fd, namespace = config["memory"], Path(config["namespace"])
     os.set_inheritable(memory_fd, False)
-    channel = socket.socket(fileno=order["socket"])
+    channel = socket.socket(fileno=config["socket"])
     channel.set_inheritable(False)
-    info = parse_info(order["info"])
+    info = parse_info(config["info"])
     received = protocol.receive(channel)
     if received is None:
-        return 0  # our creator has died, or has discarded this process
+        return 0  # the secondary has died, or has discarded this process
     request, (blob,) = received
-    info = info.in_term(request["term"])  # the new term; the description still had that of the old host
+    info = info.in_term(request["term"])  # the description still has the old host's term
     with os.fdopen(blob, "rb") as file:
         file.seek(0)
         tail, devices, populated = (file.read(size) for size in request["sizes"])
     try:
-        context = Context.parse(tail)
+        context = GuestContext.parse(tail)
         _check_memory(info, context, memory_fd, populated)
-        host = _build(Build(info, memory_fd, order["state_dir"], populated, context.step, devices), namespace)
+        host = _build(HostConfig(info, memory_fd, config["state_dir"], populated, context.step, devices), namespace)
     except CheckpointdError as error:
         protocol.send(channel, protocol.failure(error))
         return error.exit_code
@@ -244,15 +237,15 @@ def main(argv: Sequence[str]) -> int:
         output_limit=int(info.config["output_limit"]),
         paused=bool(request["paused"]),
         term=info.promoted_term,
-        state_dir=order["state_dir"],
+        state_dir=config["state_dir"],
     )
 
     def started() -> None:
-        with suppress(OSError):  # our creator is gone; the guest has started all the same
+        with suppress(OSError):  # the secondary has died; the guest runs anyway
             protocol.send(channel, {"info": asdict(replace(host.info, ram_pages=host.ram_pages))})
         channel.close()
         os.close(memory_fd)
-        boot.show(host)
+        boot.set_title(host)
 
     boot.run_host(host, guest, started)
     return 0

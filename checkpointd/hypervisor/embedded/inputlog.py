@@ -1,6 +1,6 @@
-"""The input log records each input of an embedded guest and its step, so that the guest's RAM can be computed again.
+"""The input log records each input of an embedded guest with its step, so that replay can recompute the guest's RAM.
 
-A file is a header and entries, little endian; each entry is written whole, before the guest sees it.
+A file consists of a header and entries, in little endian. Each entry is written before the guest receives the input.
 
 header:
     off  size
@@ -8,7 +8,7 @@ header:
       8     4  version 1
      12     4  bytes of the program's name, P
      16    16  uuid of the guest
-     32     8  base step: the step at which the guest was activated here; 0 for a fresh guest
+     32     8  base step: the step at which the guest was promoted here; 0 for a new guest
      40     8  nr_pfns
      48     4  CRC-32 of the header with this field 0, and of the name
      52     4  blocks of the disk, 4 KiB each; 0: the guest has none
@@ -28,11 +28,11 @@ entry (struct input_entry in csrc/inputlog.h):
      48     D  data
 
 At boot each block of the disk that is not all zero is an entry (u64 block, 4 KiB of data). One more entry, with the
-disk's number of blocks alone, says that there are no others.
+disk's number of blocks alone, marks the end.
 
-A host that dies while it writes an entry leaves it too short. The guest never saw that input, and reading ends before
-the entry. Any other damage is an error. After a failover the guest's log goes on in a second file: if the guest was
-activated at step B, the new log has base step B, and entries beyond step B in the earlier log are void.
+A host that dies during a write leaves a truncated entry. The guest never received that input, so the reader stops
+before it. Any other damage is an error. After a failover at step B the log continues in a second file with base step B,
+and entries after step B in the first file are void.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ _HEADER = struct.Struct("<8sII16sQQII")
 _ENTRY = struct.Struct("<IHHQ16sIIII")
 _ENTRY_MAGIC = 0x4E494B43
 _HEAD_CRC_AT = 40  # offset in an entry of the CRC of its head, bytes
-DATA_MAX = 1 << 20  # bytes; a datagram has 1472 and a balloon order 16 Ki
+DATA_MAX = 1 << 20  # bytes; a datagram has 1472 and a balloon request 16 Ki
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class InputEntry:
     step: int
     kind: int
     address: bytes
@@ -83,10 +83,8 @@ class InputLog:
         """The fields that all logs of one guest have in common."""
         return self.uuid, self.nr_pfns, self.program, self.disk_blocks
 
-    def entries(self) -> Iterator[Entry]:
-        """Read what the guest was given, in the order of the steps, so that its run can be repeated. Ends before a last
-        entry that a crash has cut short. Raises StateError if anything else is wrong.
-        """
+    def entries(self) -> Iterator[InputEntry]:
+        """Yield the inputs in step order, ignoring a truncated last entry. Raises StateError for other damage."""
         with self.path.open("rb") as file:
             offset = file.seek(_HEADER.size + len(self.program))
             while len(head := file.read(_ENTRY.size)) == _ENTRY.size:
@@ -102,7 +100,7 @@ class InputLog:
                     return
                 if zlib.crc32(data) != data_crc:
                     raise StateError(f"{self.path}: wrong data at byte {offset}: the file is damaged")
-                yield Entry(step, kind, address, port, data)
+                yield InputEntry(step, kind, address, port, data)
                 offset += _ENTRY.size + length
 
 
@@ -114,7 +112,7 @@ def header(uuid: str, base_step: int, nr_pfns: int, program: str, disk_blocks: i
 
 
 def read(path: Path) -> InputLog:
-    """Read the header of an input log. Raises StateError if the file is none."""
+    """Read the header of an input log. Raises StateError if it is invalid."""
     try:
         with path.open("rb") as file:
             head = file.read(_HEADER.size)

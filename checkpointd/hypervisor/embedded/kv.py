@@ -1,8 +1,8 @@
-"""A client of `kv`, the key-value store in an embedded guest, and a checker that finds what the guest has lost.
+"""A client for `kv`, the key-value store of an embedded guest, and a checker that detects lost writes.
 
-A violation is an answered write that vanished, or a counter that went back. Neither may ever happen, whichever hosts
-die, because output is held until its epoch is acked (invariant 1). Nor may a boot lose what the guest has answered to
-have saved on its disk. A request without an answer is no violation. Such requests are counted apart.
+A violation is an acknowledged write that has vanished, or a counter that has decreased. Output commit (invariant 1)
+rules out both, whichever hosts fail. A boot must not lose a value whose `save` was acknowledged either. Unanswered
+requests are not violations, and are counted separately.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from checkpointd.util.errors import CheckpointdError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-RETRY = 0.1  # seconds until a request is repeated; an answer is held for an epoch, so asking sooner gains nothing
-PATIENCE = 10.0  # seconds until a request is given up; a failover takes about two
+RETRY = 0.1  # seconds until a request is retried; a reply is buffered for one epoch, so sooner gains nothing
+REQUEST_TIMEOUT = 10.0  # seconds until a request fails; a failover takes about two
 WRITES = ("set", "incr")  # verbs that change a key
 
 
-class SilenceError(CheckpointdError):
-    """The guest did not answer within the client's patience, however often it was asked."""
+class KvTimeoutError(CheckpointdError):
+    """The guest did not reply before the timeout, despite retries."""
 
 
 class Transport(Protocol):
@@ -38,7 +38,7 @@ class Transport(Protocol):
 
 class UdpTransport:
     """Sends datagrams to the guest and receives its answers. The socket is not connected, because a connected one would
-    report the death of the guest's host as an error, where a client should see silence.
+    report the death of the guest's host as an error instead of a timeout.
     """
 
     def __init__(self, address: str) -> None:
@@ -63,15 +63,15 @@ class UdpTransport:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class KvReply:
     step: int  # the guest's step that executed the request; grows from request to request
-    error: str  # why the guest refused the request; empty: it was done
+    error: str  # the guest's error text; empty on success
     version: int  # writes to the key so far
     value: str
 
 
 class KvClient:
-    """Sends requests to a guest that runs `kv`, one at a time, each again and again until it is answered."""
+    """Sends requests to a guest that runs `kv`, one at a time, with retries."""
 
     def __init__(
         self,
@@ -79,36 +79,36 @@ class KvClient:
         name: str,
         *,
         retry: float = RETRY,
-        patience: float = PATIENCE,
+        timeout: float = REQUEST_TIMEOUT,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`name`, up to 63 printable characters, must never be used by another client of this guest."""
         self._transport, self._name = transport, name
-        self._retry, self._patience, self._clock = retry, patience, clock
+        self._retry, self._timeout, self._clock = retry, timeout, clock
         self._seq = 0
         self.retries = 0
 
-    def set(self, key: str, value: str) -> Answer:
+    def set(self, key: str, value: str) -> KvReply:
         return self.request("set", key, value)
 
-    def get(self, key: str) -> Answer:
+    def get(self, key: str) -> KvReply:
         return self.request("get", key)
 
-    def incr(self, key: str) -> Answer:
+    def incr(self, key: str) -> KvReply:
         return self.request("incr", key)
 
-    def save(self, key: str) -> Answer:
-        """Have the guest put the key on its disk. The answer comes once a boot would find the key there."""
+    def save(self, key: str) -> KvReply:
+        """Write the key to the guest's disk. The reply is sent once the write is durable."""
         return self.request("save", key)
 
-    def request(self, *words: str) -> Answer:
-        """Send a request until it is answered. Raises SilenceError after `patience` seconds. Nobody knows then whether
-        the guest has executed the request.
+    def request(self, *words: str) -> KvReply:
+        """Send a request until it is answered. Raises KvTimeoutError after the timeout; the guest may or may not have
+        executed the request then.
         """
         self._seq += 1
         wanted = [self._name, str(self._seq)]
         data = " ".join([*wanted, *words]).encode()
-        deadline = self._clock() + self._patience
+        deadline = self._clock() + self._timeout
         while (now := self._clock()) < deadline:
             self._transport.send(data)
             until = min(deadline, now + self._retry)
@@ -118,39 +118,39 @@ class KvClient:
                 if fields[:2] == wanted and len(fields) > 3:
                     return _answer(fields)
             self.retries += 1
-        raise SilenceError(f"no answer to {' '.join(words)!r} within {self._patience:g} s: is the guest running?")
+        raise KvTimeoutError(
+            f"No reply to {' '.join(words)!r} within {self._timeout:g} s. Check that the guest is running."
+        )
 
 
-def _answer(fields: list[str]) -> Answer:
+def _answer(fields: list[str]) -> KvReply:
     if fields[3] != "ok":
-        return Answer(int(fields[2]), " ".join(fields[4:]) or "refused", 0, "")
+        return KvReply(int(fields[2]), " ".join(fields[4:]) or "refused", 0, "")
     version, value = [*fields[4:], "0", ""][:2] if len(fields) < 6 else fields[4:6]
-    return Answer(int(fields[2]), "", int(version), value)
+    return KvReply(int(fields[2]), "", int(version), value)
 
 
 @dataclass(frozen=True, slots=True)
-class _Known:
-    """What a Checker knows of one key: the last answer about it, and later writes that were not answered, but may have
-    been executed.
-    """
+class _KeyState:
+    """The state of one key: its last reply, and later unanswered writes that may have been executed."""
 
     version: int = 0
     value: str = ""
     unanswered: tuple[str, ...] = ()  # values set; "+" for an increment
 
-    def with_unanswered(self, write: str) -> _Known:
+    def with_unanswered(self, write: str) -> _KeyState:
         return replace(self, unanswered=(*self.unanswered, write))
 
-    def contradicted(self, verb: str, value: str, answer: Answer) -> str:
-        """Say why the answer to a request cannot be true; "": it can."""
+    def contradiction(self, verb: str, value: str, answer: KvReply) -> str | None:
+        """Describe how the reply contradicts this state; None if it does not."""
         least = self.version + (verb in WRITES)
         if answer.version < least:
             return "an answered write vanished"
         if answer.version > least + len(self.unanswered):
             return "a write was executed twice"
-        return "" if self._plausible(verb, value, answer) else "not what was written"
+        return None if self._plausible(verb, value, answer) else "not what was written"
 
-    def _plausible(self, verb: str, value: str, answer: Answer) -> bool:
+    def _plausible(self, verb: str, value: str, answer: KvReply) -> bool:
         if verb == "set":
             return answer.value == value
         if verb != "incr" and answer.version == self.version:
@@ -164,12 +164,12 @@ class _Known:
 class _Key:
     """The values that a key may have, in the guest's memory and on its disk. Only a boot leaves several in memory."""
 
-    memory: list[_Known] = field(default_factory=lambda: [_Known()])
-    disk: list[_Known] = field(default_factory=lambda: [_Known()])
+    memory: list[_KeyState] = field(default_factory=lambda: [_KeyState()])
+    disk: list[_KeyState] = field(default_factory=lambda: [_KeyState()])
 
 
-class Checker:
-    """Finds violations in the answers to one client, whose keys nobody else writes to.
+class KvChecker:
+    """Detects violations in the replies to one client, which is the only writer of its keys.
 
     A key's version counts the writes to it. So the version in an answer must be at least the number of writes that are
     known to have been executed, and at most that number plus the writes that were not answered. If it is less, an
@@ -183,7 +183,7 @@ class Checker:
         """`disk`: the guest has one, so booted() may be called."""
         self.violations: list[str] = []
         self.answered = 0
-        self.silent = 0
+        self.unanswered = 0
         self._disk = disk
         self._step = 0
         self._keys: dict[str, _Key] = {}
@@ -193,20 +193,20 @@ class Checker:
         return list(self._keys)
 
     def booted(self) -> None:
-        """Note that the guest has begun anew, with what its disk has."""
+        """Record that the guest has rebooted from its disk."""
         self._step = 0
         for key in self._keys.values():
             key.memory = key.disk
 
-    def silence(self, verb: str, key: str, value: str = "") -> None:
-        """Note a request that was given up without an answer."""
-        self.silent += 1
+    def timed_out(self, verb: str, key: str, value: str = "") -> None:
+        """Record a request that has timed out."""
+        self.unanswered += 1
         known = self._keys.setdefault(key, _Key())
         if verb in WRITES:
             self._change(known, [state.with_unanswered("+" if verb == "incr" else value) for state in known.memory])
 
-    def answer(self, verb: str, key: str, value: str, answer: Answer) -> None:
-        """Check the answer to a request, and note each violation that it shows."""
+    def answer(self, verb: str, key: str, value: str, answer: KvReply) -> None:
+        """Check the reply to a request, and record any violation."""
         self.answered += 1
         if answer.step <= self._step:
             self.violations.append(f"the guest went back from step {self._step} to {answer.step}")
@@ -214,18 +214,18 @@ class Checker:
         if answer.error:
             return
         known = self._keys.setdefault(key, _Key())
-        if all(state.contradicted(verb, value, answer) for state in known.memory):
+        if all(state.contradiction(verb, value, answer) for state in known.memory):
             nearest = min(known.memory, key=lambda state: abs(state.version - answer.version))
             self.violations.append(
                 f"{verb} {key}: version {answer.version}, value {answer.value!r} after version {nearest.version}, "
-                f"value {nearest.value!r}: {nearest.contradicted(verb, value, answer)}"
+                f"value {nearest.value!r}: {nearest.contradiction(verb, value, answer)}"
             )
-        # Earlier writes without an answer need no more thought: should one still arrive, the guest ignores it.
-        self._change(known, [_Known(answer.version, answer.value)])
+        # Earlier unanswered writes no longer matter: the guest ignores one that arrives late.
+        self._change(known, [_KeyState(answer.version, answer.value)])
         if verb == "save":
             known.disk = known.memory
 
-    def _change(self, key: _Key, memory: list[_Known]) -> None:
+    def _change(self, key: _Key, memory: list[_KeyState]) -> None:
         if self._disk and key.memory != memory:
             key.disk = [*key.disk, *memory]
         key.memory = memory
@@ -234,13 +234,13 @@ class Checker:
 @dataclass(frozen=True, slots=True)
 class LoadReport:
     answered: int
-    silent: int
+    unanswered: int
     retries: int
     longest_wait: float  # seconds from a request to its answer
     violations: tuple[str, ...]
 
 
-class Load(threading.Thread):
+class KvLoad(threading.Thread):
     """A thread in which one client writes, counts and reads at random (seeded) until stop(), and checks each answer."""
 
     def __init__(
@@ -250,7 +250,7 @@ class Load(threading.Thread):
         seed: int,
         pause: float = 0.0,
         keys: int = 16,
-        patience: float = PATIENCE,
+        timeout: float = REQUEST_TIMEOUT,
         disk: bool = False,
     ) -> None:
         """`pause`: seconds between an answer and the next request. `disk`: the guest has one, so keys are saved, too.
@@ -258,10 +258,10 @@ class Load(threading.Thread):
         """
         super().__init__(name=f"kv-load-{seed}", daemon=True)
         self._random = random.Random(seed)  # noqa: S311 - a load, no secret
-        # The name must be new to the guest, also to one that an earlier run has talked to.
+        # The name must be unique, also across runs against the same guest.
         self._name = f"load{seed}-{random.SystemRandom().getrandbits(48):012x}"
-        self._client = KvClient(transport, self._name, patience=patience)
-        self._checker = Checker(disk=disk)
+        self._client = KvClient(transport, self._name, timeout=timeout)
+        self._checker = KvChecker(disk=disk)
         self._pause, self._keys = pause, keys
         self._verbs = ("set", "set", "incr", "incr", "get", *["save"] * disk)
         self._stopping = threading.Event()
@@ -288,14 +288,14 @@ class Load(threading.Thread):
         began = time.monotonic()
         try:
             answer = self._client.request(*(word for word in (verb, key, value) if word))
-        except SilenceError:
-            self._checker.silence(verb, key, value)
+        except KvTimeoutError:
+            self._checker.timed_out(verb, key, value)
             return
         self._longest = max(self._longest, time.monotonic() - began)
         self._checker.answer(verb, key, value, answer)
 
     def stop(self) -> LoadReport:
-        """End the load, read every key once more, and report what the client has seen."""
+        """Stop the load, read every key once more, and return the report."""
         self._stopping.set()
         self.join()
         return self._read_all()
@@ -310,5 +310,5 @@ class Load(threading.Thread):
             self._do("get", key, "")
         checker = self._checker
         return LoadReport(
-            checker.answered, checker.silent, self._client.retries, self._longest, tuple(checker.violations)
+            checker.answered, checker.unanswered, self._client.retries, self._longest, tuple(checker.violations)
         )

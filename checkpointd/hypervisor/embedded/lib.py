@@ -1,4 +1,4 @@
-"""Loads the compiled half of the embedded hypervisor, and refuses one that was compiled from other sources."""
+"""Loads the embedded hypervisor's compiled module, checks it against its sources, and arms its failpoints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from checkpointd.util.errors import REINSTALL_HINT, HypervisorError, NativeError
 try:
     from checkpointd._embedded import ffi, lib
 except ImportError as error:
-    raise NativeError(f"the compiled embedded hypervisor cannot be loaded ({error}). {REINSTALL_HINT}") from error
+    raise NativeError(f"Cannot load the compiled module checkpointd._embedded: {error}. {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -22,17 +22,17 @@ __all__ = ["arm", "check", "ffi", "lib"]
 
 
 _SOURCES = Path(__file__).parent / "csrc"
-_PORT = _SOURCES.parents[2] / "csrc"
+_SHARED = _SOURCES.parents[2] / "csrc"
 check_up_to_date(
     "checkpointd._embedded",
     ffi.string(lib.CK_SOURCE_HASH).decode(),
     _SOURCES,
-    # What it shares with the hot path, in the order of build_embedded.py.
-    *(_PORT / name for name in ("hypervisor.h", "output.h", "bitmap.h", "event.h", "clock.h")),
-    *(_PORT / name for name in ("packet_ring.h", "packet_ring.c", "write_log.h", "write_log.c")),
+    # The sources shared with the hot path, in the order of build_embedded.py.
+    *(_SHARED / name for name in ("hypervisor.h", "output.h", "bitmap.h", "event.h", "clock.h")),
+    *(_SHARED / name for name in ("packet_ring.h", "packet_ring.c", "write_log.h", "write_log.c")),
 )
 
-# Numbers of the fault points in C, by the names that CHECKPOINTD_FAULTS has for them (util/failpoints.py).
+# The failpoints in C, by their names in CHECKPOINTD_FAULTS (util/failpoints.py).
 ENGINE_POINTS = {
     "hv.suspend": lib.FAULT_SUSPEND,
     "hv.resume": lib.FAULT_RESUME,
@@ -59,19 +59,16 @@ HOST_POINTS = {
 
 
 def check(rc: int, doing: str) -> int:
-    """Return `rc`, the result of a C function. Raises HypervisorError if it is a negative errno; `doing` says what
-    failed.
-    """
+    """Return `rc`, the result of a C function. Raises HypervisorError, prefixed with `doing`, for a negative errno."""
     if rc < 0:
-        raise HypervisorError(f"{doing}: {os.strerror(-rc)}")
+        raise HypervisorError(f"{doing}: {os.strerror(-rc)}.")
     return rc
 
 
 def arm(points: Mapping[str, int], pids: Mapping[str, int], add: Callable[[Any], int]) -> None:
-    """Arm the fault points that are in C: call `add` with each rule of CHECKPOINTD_FAULTS for one of `points`. Raises
-    UsageError for a rule that cannot work.
+    """Call `add` with each rule of CHECKPOINTD_FAULTS for one of `points`. Raises UsageError for an invalid rule.
 
-    `pids`: the actions that are possible at these points, each with the pid that it strikes (0 for "fail").
+    `pids`: the actions allowed at these points, each with its target pid (0 for "fail").
     """
     for rule in failpoints.armed():
         before = rule.after

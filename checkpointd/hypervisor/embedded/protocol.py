@@ -1,7 +1,7 @@
-"""The protocol by which the host of an embedded guest takes orders on its control socket (SOCK_SEQPACKET).
+"""The protocol of an embedded host's control socket (SOCK_SEQPACKET).
 
-Each request is one message with a JSON object, and so is its answer. A request names its order in "op". An answer has
-the results, or "error" and "kind" (the class of the error). Both can carry file descriptors (SCM_RIGHTS).
+Requests and replies are single messages with a JSON object. A request names its operation in "op". A reply has the
+results, or "error" and "kind" (the exception's class). Both can carry file descriptors (SCM_RIGHTS).
 """
 
 from __future__ import annotations
@@ -23,12 +23,11 @@ if TYPE_CHECKING:
 Message = dict[str, Any]
 
 MESSAGE_MAX = 128 << 10  # bytes; the kernel's default send buffer holds 208 KiB
-DESCRIPTORS_MAX = 10  # of one message; the answer to "attach" has this many if the guest has a disk
-# Seconds to wait for an answer. A host answers within milliseconds, unless it is stopped or gets no processor. The
-# caller then raises an error, so that a person learns of it.
+DESCRIPTORS_MAX = 10  # per message; the reply to "attach" has this many if the guest has a disk
+# Seconds to wait for a reply. A host replies within milliseconds, unless it is stopped or starved of CPU time.
 TIMEOUT = 5.0
 
-# The errors that call() raises for the "kind" of an answer. For any other it raises HypervisorError.
+# The exceptions that call() raises for the "kind" of a reply. The default is HypervisorError.
 _KINDS = {kind.__name__: kind for kind in (errors.DomainBusyError, errors.NoSuchDomainError)}
 
 
@@ -41,9 +40,7 @@ def listen(path: Path) -> socket.socket:
 
 
 def connect(path: Path, timeout: float = TIMEOUT) -> socket.socket:
-    """Connect to a host's control socket. Raises OSError if there is no such socket, if nobody listens, or after
-    `timeout` seconds. The timeout holds for each later message, too.
-    """
+    """Connect to a host's control socket. Raises OSError. `timeout` also applies to each later message."""
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         connection.settimeout(timeout)
@@ -86,7 +83,7 @@ def failure(error: Exception) -> Message:
 
 
 def call(connection: socket.socket, request: Message, descriptors: Sequence[int] = ()) -> tuple[Message, list[int]]:
-    """Send a request and wait for its answer, as long as the socket's timeout says.
+    """Send a request and wait for the reply, up to the socket's timeout.
 
     Raises HostLostError if the host is gone, HypervisorError if it refuses or does not answer.
     """
@@ -95,12 +92,12 @@ def call(connection: socket.socket, request: Message, descriptors: Sequence[int]
         answer = receive(connection)
     except TimeoutError:
         raise HypervisorError(
-            f"the guest's host did not answer {request['op']!r} in time: look whether its process is stopped or starved"
+            f"The guest's host did not answer {request['op']!r} in time. Check whether it is stopped or starved."
         ) from None
     except OSError as error:
-        raise HostLostError(f"the guest's host is gone ({error.strerror})") from error
+        raise HostLostError(f"The guest's host is gone: {error.strerror}.") from error
     if answer is None:
-        raise HostLostError("the guest's host is gone (it closed its control socket)")
+        raise HostLostError("The guest's host is gone: its control socket was closed.")
     message, received = answer
     if "error" in message:
         raise _KINDS.get(message.get("kind", ""), HypervisorError)(message["error"])

@@ -1,4 +1,4 @@
-"""Makes the beginning of an embedded guest's libxc stream, and reads the tail records of its epochs."""
+"""Builds the headers of an embedded guest's libxc stream, and parses the tail records of its epochs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from uuid import UUID
 
 from checkpointd.util.errors import HypervisorError
 
-# Image header: marker, "XENF", version 3, options (little endian), reserved; big endian as the format asks.
+# Image header: marker, "XENF", version 3, options (little endian), reserved; big endian as the format requires.
 _IMAGE_HEADER = struct.pack(">QIIHHI", 0xFFFFFFFFFFFFFFFF, 0x58454E46, 3, 0, 0, 0)
 # Domain header: type 2 (HVM and PVH), page shift 12, reserved, the Xen version whose stream this is.
 _DOMAIN_HEADER = struct.pack("<IHHII", 2, 12, 0, 4, 17)
@@ -21,13 +21,13 @@ _CONTEXT = struct.Struct("<8sIIQQ16s64s")
 
 
 def static_records() -> bytes:
-    """Return how an embedded guest's stream (version 3) begins: both headers and STATIC_DATA_END, 48 bytes."""
+    """Return the start of an embedded guest's stream (version 3): both headers and STATIC_DATA_END, 48 bytes."""
     return _IMAGE_HEADER + _DOMAIN_HEADER + _STATIC_DATA_END
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
-    """What the tail records of an epoch say about an embedded guest."""
+class GuestContext:
+    """The content of an embedded guest's tail records."""
 
     step: int
     nr_pfns: int
@@ -35,7 +35,7 @@ class Context:
     program: str
 
     @classmethod
-    def parse(cls, tail: bytes) -> Context:
+    def parse(cls, tail: bytes) -> GuestContext:
         """Read the tail records of an epoch. Raises HypervisorError if they are not those of an embedded guest."""
         offset, found = 0, b""
         while offset + _RECORD.size <= len(tail):

@@ -1,8 +1,8 @@
-"""Computes a guest's RAM, context, device and disk again from its input logs, without a network and without the code
-that protects the guest. Tests compare a replica of the same step with the result: both must be equal, bit for bit.
+"""Recomputes a guest's RAM, context, device and disk from its input logs, independently of the replication code. Tests
+require a replica of the same step to be identical to the result.
 
-Only a block whose write was in flight at that step may be old or new on the disk. Whoever starts the guest issues it
-again.
+Only a block whose write was in flight at that step may be either old or new on the disk. The host that starts the guest
+reissues that write.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ _BLOCK_NUMBER = struct.Struct("<Q")  # before the data of a block that was read 
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
-    """The pfns, ascending, of the pages in which an image differs from a Memory."""
+class MemoryDiff:
+    """The pfns, ascending, of the pages in which an image differs from a ReplayedGuest."""
 
-    missing: list[int]  # the Memory has the page, the image has not
-    extra: list[int]  # the image has the page; in the Memory the guest has given it back
+    missing: list[int]  # populated in the replay, but not in the image
+    extra: list[int]  # populated in the image, but ballooned out in the replay
     changed: list[int]  # both have the page, with different content
 
     def __bool__(self) -> bool:
@@ -45,14 +45,14 @@ class Difference:
         return ", ".join(parts) or "equal"
 
 
-class Memory(Closing):
-    """A guest's whole state at one step, as replay() has computed it. A context manager; close() frees the memory."""
+class ReplayedGuest(Closing):
+    """A guest's complete state at one step, as computed by replay(). A context manager; close() frees the memory."""
 
     def __init__(self, machine: Any, disk_blocks: int = 0) -> None:
         self._machine = machine
         self.nr_pfns: int = machine.nr_pfns
         self.disk_blocks = disk_blocks
-        self.disk: dict[int, bytes] = {}  # what the guest knows to be on its disk; a block that is not here is all zero
+        self.disk: dict[int, bytes] = {}  # the completed writes; other blocks are zero
 
     @property
     def step(self) -> int:
@@ -82,7 +82,7 @@ class Memory(Closing):
         address = lib.machine_page(self._machine, pfn)
         return None if address == ffi.NULL else bytes(ffi.buffer(address, PAGE_SIZE))
 
-    def diff(self, image: object, populated: bytes | None = None) -> Difference:
+    def diff(self, image: object, populated: bytes | None = None) -> MemoryDiff:
         """Compare this memory with an image: a buffer with pfn p at byte p * PAGE_SIZE, at least nr_pfns pages long.
 
         `populated` is the image's bitmap of pages with memory. Without it only contents are compared, and a page that
@@ -97,20 +97,20 @@ class Memory(Closing):
         if populated is not None:
             theirs = set(_bits(populated))
             changed = [pfn for pfn in changed if pfn in theirs]
-            return Difference(sorted(mine - theirs), sorted(theirs - mine), changed)
+            return MemoryDiff(sorted(mine - theirs), sorted(theirs - mine), changed)
         zero = bytes(PAGE_SIZE)
         holes = (pfn for pfn in range(self.nr_pfns) if pfn not in mine)
         extra = [p for p in holes if view[p * PAGE_SIZE : (p + 1) * PAGE_SIZE] != zero]
-        return Difference([], extra, changed)
+        return MemoryDiff([], extra, changed)
 
     def in_flight(self) -> list[tuple[int, bytes]]:
-        """List the writes of which the guest does not know whether they are on the disk: block and data."""
+        """List the block and data of each write that has not completed."""
         found = (self._request(slot) for slot in range(lib.DISK_SLOTS))
         return [request for request in found if request is not None]
 
     def diff_disk(self, volume: Path) -> list[int]:
-        """Return the blocks in which the file of a disk differs from what this guest's disk must have at this step. A
-        block that is in flight may be as before, or as any of its writes in flight has it.
+        """Return the blocks in which a disk file differs from the expected content at this step. A block with writes in
+        flight may have its old content or that of any of those writes.
         """
         if (size := volume.stat().st_size) != self.disk_blocks * BLOCK:
             raise StateError(f"{volume} has {size} bytes, and the guest's disk {self.disk_blocks * BLOCK}")
@@ -128,8 +128,8 @@ class Memory(Closing):
         request = lib.guest_disk_request(self._machine, slot, data)
         return None if request == ffi.NULL else (int(request.block), bytes(ffi.buffer(data[0], BLOCK)))
 
-    def _note_disk(self, kind: int, data: bytes) -> None:
-        """Note what an input, which the guest is about to get, says about its disk."""
+    def _track_disk(self, kind: int, data: bytes) -> None:
+        """Update `disk` for an input that the guest is about to receive."""
         if kind == lib.STEP_DISK_READ and len(data) > _BLOCK_NUMBER.size:
             (block,) = _BLOCK_NUMBER.unpack_from(data)
             self.disk[block] = data[_BLOCK_NUMBER.size :]
@@ -156,12 +156,11 @@ def _bits(bitmap: bytes) -> list[int]:
     return [index * 8 + bit for index, byte in enumerate(bitmap) if byte for bit in range(8) if byte >> bit & 1]
 
 
-def replay(paths: Sequence[Path], until: int | None = None) -> Memory:
-    """Compute a guest's state at step `until` from its input logs, one from each host that it has run on, the first
-    host's first.
+def replay(paths: Sequence[Path], until: int | None = None) -> ReplayedGuest:
+    """Compute a guest's state at step `until` (default: the last entry) from the input logs of its hosts, oldest first.
 
-    Without `until` the last entry's step is taken. Raises StateError if the logs do not belong together, are damaged,
-    or end before `until`. (Only a program that runs without input, such as dirty, goes on beyond its log.)
+    Raises StateError if the logs do not belong together, are damaged, or end before `until`. Only a program that runs
+    without input, such as `dirty`, continues beyond its log.
     """
     logs = [inputlog.read(path) for path in paths]
     if not logs or logs[0].base_step != 0:
@@ -182,10 +181,9 @@ def replay(paths: Sequence[Path], until: int | None = None) -> Memory:
     return memory
 
 
-def moment(paths: Sequence[Path], volume: Path) -> int:
-    """Return the step of which the disk in a file is: the last one that has written anything that is there. `paths`:
-    the guest's input logs since its last boot. Whatever power cuts there were, replay(paths, that step) must find no
-    difference by diff_disk(volume).
+def disk_step(paths: Sequence[Path], volume: Path) -> int:
+    """Return the last step that wrote to the disk file `volume`. `paths`: the guest's input logs since its last boot.
+    Even after power failures, diff_disk(volume) of replay(paths, that step) must find no difference.
     """
     first = [entry for entry in inputlog.read(paths[0]).entries() if entry.kind == lib.STEP_DISK_READ]
     before = max((_newest(entry.data[_BLOCK_NUMBER.size :]) for entry in first), default=(0, 0))
@@ -199,7 +197,7 @@ def _newest(data: bytes) -> tuple[int, int]:
     return max(_STAMPS.iter_unpack(data), default=(0, 0))
 
 
-def _boot(log: inputlog.InputLog) -> Memory:
+def _boot(log: inputlog.InputLog) -> ReplayedGuest:
     fd = os.memfd_create("checkpointd-replay", os.MFD_CLOEXEC)
     try:
         os.truncate(fd, log.nr_pfns * PAGE_SIZE)
@@ -208,7 +206,7 @@ def _boot(log: inputlog.InputLog) -> Memory:
         os.close(fd)
     if machine == ffi.NULL:
         raise StateError(f"{log.path}: no memory for a guest of {log.nr_pfns} pages")
-    memory = Memory(machine, log.disk_blocks)
+    memory = ReplayedGuest(machine, log.disk_blocks)
     uuid = bytes.fromhex(log.uuid.replace("-", ""))
     if lib.guest_boot(machine, log.program.encode(), uuid, log.disk_blocks) != 0:
         memory.close()
@@ -216,9 +214,9 @@ def _boot(log: inputlog.InputLog) -> Memory:
     return memory
 
 
-def _run(memory: Memory, log: inputlog.InputLog, until: int | None) -> None:
+def _run(memory: ReplayedGuest, log: inputlog.InputLog, until: int | None) -> None:
     """Give the guest in `memory` the inputs of a log, up to step `until`; None: up to the log's last entry."""
-    machine = memory._machine  # noqa: SLF001 - one module, one thing
+    machine = memory._machine  # noqa: SLF001 - same module
     result = ffi.new("struct step_result *")
     for entry in log.entries():
         if until is not None and entry.step > until:
@@ -226,7 +224,7 @@ def _run(memory: Memory, log: inputlog.InputLog, until: int | None) -> None:
         if entry.step <= memory.step:
             raise StateError(f"{log.path}: step {entry.step} comes after step {memory.step}")
         _tick(memory, entry.step - 1, log)
-        memory._note_disk(entry.kind, entry.data)  # noqa: SLF001 - as above
+        memory._track_disk(entry.kind, entry.data)  # noqa: SLF001 - as above
         check(
             lib.guest_step(machine, entry.kind, entry.data, len(entry.data), result), f"{log.path}: step {entry.step}"
         )
@@ -234,7 +232,7 @@ def _run(memory: Memory, log: inputlog.InputLog, until: int | None) -> None:
         _tick(memory, until, log)
 
 
-def _tick(memory: Memory, until: int, log: inputlog.InputLog) -> None:
+def _tick(memory: ReplayedGuest, until: int, log: inputlog.InputLog) -> None:
     """Run the guest up to step `until` without input. Raises StateError if its program takes no step without input."""
     if memory.step < until and lib.guest_ticks(memory._machine, until - memory.step) != 0:  # noqa: SLF001
         raise StateError(f"{log.path}: no input for step {memory.step + 1}; asked for step {until}")

@@ -1,4 +1,4 @@
-"""Lets an operator, or a test, create, pause, balloon and destroy embedded guests. The engine uses none of it."""
+"""Management operations on embedded guests, for operators and tests: create, pause, balloon and destroy."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.boot import BootConfig
 
-BALLOON_BATCH = 4096  # pfns in one order: less than 48 KiB of JSON, which is within MESSAGE_MAX
+BALLOON_BATCH = 4096  # pfns per request: less than 48 KiB of JSON, which is within MESSAGE_MAX
 
 
 def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
-    """Start a fresh guest in a process of its own, and return once the guest runs. The caller has to wait for the end
-    of the process. Raises HypervisorError, with what the process has said, if it ends before the guest runs.
+    """Boot a guest in a new process, and return once it runs. The caller must reap the process. Raises HypervisorError
+    with the process's error message if it exits early.
     """
     process = subprocess.Popen(
         module_command("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(guest))),
@@ -36,77 +36,76 @@ def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
     )
     assert process.stdout is not None
     if not process.stdout.readline():
-        said = process.communicate()[1].strip()
-        raise HypervisorError(said.rpartition("\n")[2] or f"the guest ended with code {process.returncode}")
-    # Look for the guest by its process, because the process may have chosen the domid.
+        cause = process.communicate()[1].strip()
+        raise HypervisorError(cause.rpartition("\n")[2] or f"The guest exited with code {process.returncode}.")
+    # Find the guest by pid, because the process may have chosen the domid.
     domains = read_domains(Path(guest.namespace))
     return process, next(info for info in domains if info.host.pid == process.pid)
 
 
 @dataclass(frozen=True, slots=True)
-class GuestView:
+class EmbeddedGuestState:
     """The state of an embedded guest, as its host reports it."""
 
     info: DomainInfo
     engine: bool  # an engine is attached
     step: int  # the last one that the guest has done
     paused: bool  # by the operator
-    shut: bool  # the output is held
-    held: int  # packets that are held now
-    dropped: int  # packets dropped so far, because the limit of held output was reached
+    buffering: bool  # the output is plugged
+    buffered: int  # packets in the output buffer
+    dropped: int  # total packets dropped because the output buffer was full
 
 
-def _order(info: DomainInfo, request: protocol.Message, timeout: float) -> protocol.Message:
+def _request(info: DomainInfo, request: protocol.Message, timeout: float) -> protocol.Message:
     try:
         connection = protocol.connect(Path(info.host.control), timeout)
     except OSError as error:
         raise HypervisorError(
-            f"the host of domain {info.domid} (pid {info.host.pid}) does not answer: {error}"
+            f"Cannot connect to the host of domain {info.domid} (pid {info.host.pid}): {error}."
         ) from error
     with closing(connection):
         return protocol.call(connection, request)[0]
 
 
-def look(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> GuestView:
+def query(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> EmbeddedGuestState:
     """Ask a guest's host for the state of the guest."""
-    fields = _order(info, {"op": "info"}, timeout)
-    return GuestView(**{**fields, "info": parse_info(fields["info"])})
+    fields = _request(info, {"op": "info"}, timeout)
+    return EmbeddedGuestState(**{**fields, "info": parse_info(fields["info"])})
 
 
 def next_era(info: DomainInfo) -> int:
     """Start a new era of the guest's disk, and return its number (Tracker.next_era)."""
-    return int(_order(info, {"op": "next-era"}, protocol.TIMEOUT)["era"])
+    return int(_request(info, {"op": "next-era"}, protocol.TIMEOUT)["era"])
 
 
 def pause(info: DomainInfo) -> None:
-    """Pause the guest until unpause(). An engine that attaches or detaches meanwhile does not let it run on."""
-    _order(info, {"op": "pause"}, protocol.TIMEOUT)
+    """Pause the guest until unpause(). An engine that attaches or detaches in the meantime does not unpause it."""
+    _request(info, {"op": "pause"}, protocol.TIMEOUT)
 
 
 def unpause(info: DomainInfo) -> None:
-    _order(info, {"op": "unpause"}, protocol.TIMEOUT)
+    _request(info, {"op": "unpause"}, protocol.TIMEOUT)
 
 
 def destroy(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> None:
     """Destroy the guest. When this returns, the guest has stopped, and its host is about to exit."""
-    _order(info, {"op": "destroy"}, timeout)
+    _request(info, {"op": "destroy"}, timeout)
 
 
 def balloon_out(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol.TIMEOUT) -> int:
-    """Have the guest give these pages back, and return how many it gave. It keeps those with its program's state."""
+    """Balloon these pages out, and return how many were released. Pages with program state are kept."""
     return _balloon(info, pfns, inwards=False, timeout=timeout)
 
 
 def balloon_in(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol.TIMEOUT) -> int:
-    """Give the guest memory for these pages, and return how many pages got some. A page that has memory gets none. Nor
-    does any page beyond the guest's limit; a page that the guest has given back counts until the engine has unmapped
-    it.
+    """Balloon these pages in, and return how many were populated. Pages beyond the guest's memory limit are not; a
+    released page counts against that limit until the engine has unmapped it.
     """
     return _balloon(info, pfns, inwards=True, timeout=timeout)
 
 
 def _balloon(info: DomainInfo, pfns: Sequence[int], *, inwards: bool, timeout: float) -> int:
     return sum(
-        int(_order(info, {"op": "balloon", "in": inwards, "pfns": list(batch)}, timeout)["changed"])
+        int(_request(info, {"op": "balloon", "in": inwards, "pfns": list(batch)}, timeout)["changed"])
         for batch in (pfns[at : at + BALLOON_BATCH] for at in range(0, len(pfns), BALLOON_BATCH))
     )

@@ -1,8 +1,8 @@
-"""Keeps the disk of an embedded guest: a raw file in the directory of its namespace, named by the guest's UUID. It
-stays when the guest ends, so that a guest of the same UUID boots from it.
+"""The disk of an embedded guest: a raw file in its namespace's directory, named after its UUID. The file outlives the
+guest, so a guest with the same UUID boots from it.
 
-UUID.disk     what the guest has written. The guest's host locks it (flock)
-UUID.running  the memory of the recorder (csrc/write_log.h) while a host serves the disk
+UUID.disk     the disk's content. The guest's host locks it (flock)
+UUID.running  the write log (csrc/write_log.h) while a host serves the disk
 
 The change log (block/tracking/change_log.py) is in the state directory, as it is for a Xen guest.
 """
@@ -55,8 +55,8 @@ def prepare_boot(namespace: Path, uuid: str, size: int) -> None:
     there = geometry.measure(path).size
     if there > size:
         raise HypervisorError(
-            f"the guest's disk {path} has {there} bytes, not {size}, and disks do not shrink. Start the guest with "
-            f"--disk {there >> 10}KiB"
+            f"The guest's disk {path} has {there} bytes, not {size}, and disks do not shrink. Start the guest with "
+            f"--disk {there >> 10}KiB."
         )
     if there < size:
         with path.open("r+b") as file:
@@ -68,10 +68,10 @@ def _lock(fd: int, path: Path) -> None:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        raise DomainBusyError(f"another guest runs from the disk {path}: end that one first") from error
+        raise DomainBusyError(f"Another guest is using the disk {path}. Stop that guest first.") from error
 
 
-class Volume:
+class EmbeddedVolume:
     """A guest's disk, which this process serves until close() or until the process dies."""
 
     def __init__(self, namespace: Path, uuid: str, size: int, state_dir: Path) -> None:
@@ -82,9 +82,9 @@ class Volume:
         self._running = path.with_suffix(".running")
         self._change_log = ChangeLog(OwnershipStore(state_dir, namespace.name).host_dir, uuid, NAME)
         if not path.exists():
-            raise HypervisorError(f"the guest's disk is not here: there is no {path}")
+            raise HypervisorError(f"The guest's disk {path} does not exist.")
         if (there := geometry.measure(path).size) < size:
-            raise HypervisorError(f"the guest's disk {path} has {there} bytes, not {size}")
+            raise HypervisorError(f"The guest's disk {path} has {there} bytes, not {size}.")
         self._fds = [os.open(path, os.O_RDWR | os.O_CLOEXEC)]
         try:
             _lock(self._fds[0], path)
@@ -93,26 +93,26 @@ class Volume:
             self._fds.append(os.open(self.era_file, os.O_RDWR | os.O_CLOEXEC))
         except OSError as error:
             self.close()
-            raise HypervisorError(f"cannot track writes to {path}: {error}. The guest is not started") from error
+            raise HypervisorError(f"Cannot track writes to {path}: {error}. The guest was not started.") from error
         except BaseException:
             self.close()
             raise
 
     def _make_memory(self, size: int) -> int:
-        """Make the recorder's memory. It is always a new file: the engine of an earlier host may still read that of
-        before.
+        """Create the write log. It is always a new file, because an earlier host's engine may still read the old
+        one.
         """
         self._running.unlink(missing_ok=True)
         memory = os.open(self._running, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            check(lib.disk_memory(memory, size), "no memory to record what the guest writes to its disk")
+            check(lib.disk_format_log(memory, size), "Cannot create the write log of the guest's disk")
         except BaseException:
             os.close(memory)
             raise
         return memory
 
     def hand_over(self) -> list[int]:
-        """Return the descriptors of the disk, the recorder's memory and the era map. The caller has to close them."""
+        """Return the descriptors of the disk, the write log and the era map. The caller has to close them."""
         fds, self._fds = self._fds, []
         return fds
 
@@ -121,9 +121,9 @@ class Volume:
         try:
             self._change_log.stop(self.era_file)
         except OSError as error:
-            log.warning("cannot store the fingerprint of the guest's disk: %s", error)
+            log.warning("Cannot store the fingerprint of the guest's disk: %s.", error)
 
     def close(self) -> None:
-        """Let go of what was not handed over. Idempotent."""
+        """Close the descriptors that were not handed over. Idempotent."""
         for fd in self.hand_over():
             os.close(fd)

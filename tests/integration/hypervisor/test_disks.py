@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from tests.support.oracles.shadow_disk import ShadowDisk
@@ -38,7 +38,7 @@ def epoch(table: Table, disks: Disks) -> tuple[int, int]:
     """End an epoch as a checkpoint does. Returns its number in the write log, and the guest's step."""
     assert table.suspend() == 0
     closed = disks.recorder.close_epoch()
-    step = Context.parse(table.context()).step
+    step = GuestContext.parse(table.context()).step
     assert table.resume() == 0
     return closed, step
 
@@ -71,7 +71,7 @@ def test_epoch_contains_exactly_the_completed_writes(backend: EmbeddedRig, tmp_p
     recorded, _ = copy(table, disks, shadow)
     assert recorded >= SIZE
     for _ in range(10):
-        wait_step(info, toolstack.look(info).step + 50)
+        wait_step(info, toolstack.query(info).step + 50)
         closed, step = epoch(table, disks)
         wait_step(info, step + 50)  # these writes belong to the next epoch
         assert shadow.take(disks.recorder, closed) < SIZE // 4
@@ -129,7 +129,7 @@ def test_engine_death_stops_logging_but_not_guest_writes(backend: EmbeddedRig, t
     info = backend.guest(LOAD, disk=SIZE)
     with dying_engine(ENGINE, tmp_path, info):
         pass
-    wait_step(info, toolstack.look(info).step + 1000)
+    wait_step(info, toolstack.query(info).step + 1000)
     domain, table = backend.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
     assert (disks.recorder.lost, disks.recorder.copy_left) == (False, 0)
@@ -156,7 +156,7 @@ def test_half_full_log_signals_and_overflow_does_not_block_guest(backend: Embedd
         time.sleep(0.01)
     with pytest.raises(WriteLogOverflowError):
         disks.recorder.take(disks.recorder.close_epoch())
-    wait_step(info, toolstack.look(info).step + 1000)
+    wait_step(info, toolstack.query(info).step + 1000)
     copy(table, disks, shadow)
     closed, step = epoch(table, disks)
     shadow.take(disks.recorder, closed)

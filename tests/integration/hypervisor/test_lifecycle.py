@@ -13,7 +13,7 @@ import pytest
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
 from tests.support.rigs.backends import CLEAN, CONTEXT_MAX, PEEK, dying_engine, nothing_received, page, sender
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
@@ -56,10 +56,10 @@ def test_suspend_stops_guest_and_resume_continues_it(backend: EmbeddedRig) -> No
     for _ in range(20):
         assert table.suspend() == 0
         header = page(base, 0)
-        context = Context.parse(table.context())
+        context = GuestContext.parse(table.context())
         assert context.step == int.from_bytes(header[8:16], "little")
         assert (context.uuid, context.nr_pfns, context.program) == (info.uuid, 1024, "dirty:100@100")
-        assert toolstack.look(info).step == context.step
+        assert toolstack.query(info).step == context.step
         assert page(base, 0) == header
         assert table.resume() == 0
         assert table.resume() == 0  # idempotent
@@ -98,11 +98,11 @@ def test_pause_persists_across_engines(backend: EmbeddedRig) -> None:
     assert table.suspend() == 0  # it is already stopped
     assert table.resume() == 0
     domain.close()
-    view = toolstack.look(info)
+    view = toolstack.query(info)
     assert view.paused
     _, table = backend.attach(info)
     assert table.suspend() == 0
-    assert Context.parse(table.context()).step == view.step
+    assert GuestContext.parse(table.context()).step == view.step
     assert table.resume() == 0
     toolstack.unpause(info)
     wait_step(info, view.step + 1)
@@ -175,10 +175,10 @@ def test_engine_death_resumes_guest_and_keeps_output_blocked(
     info = backend.guest(address=f"127.0.0.1:{port}")
     with dying_engine(ENGINE, tmp_path, info):
         sender(client, port)("a 1 ping")  # not answered while the guest is suspended
-        assert toolstack.look(info).step == 0
+        assert toolstack.query(info).step == 0
     wait_step(info, 1)  # resumed without the engine
-    view = toolstack.look(info)
-    assert (view.engine, view.shut, view.held) == (False, True, 1)
+    view = toolstack.query(info)
+    assert (view.engine, view.buffering, view.buffered) == (False, True, 1)
     assert nothing_received(client)
     assert toolstack.balloon_out(info, [900]) == 1
     assert toolstack.balloon_in(info, [900]) == 1  # the dead engine's mapping no longer pins the frame
@@ -209,7 +209,7 @@ def test_engine_death_during_harvest_does_not_stop_guest(backend: EmbeddedRig, t
     info = backend.guest("dirty:100@100")
     with dying_engine(LOCKER, tmp_path, info):
         pass
-    wait_step(info, toolstack.look(info).step + 100)
+    wait_step(info, toolstack.query(info).step + 100)
     domain, table = backend.attach(info)
     domain.enable_dirty_log()
     while not table.harvest(CLEAN):

@@ -117,13 +117,13 @@ def test_harvest_lock_blocks_guest_stores(backend: EmbeddedRig) -> None:
         before = page(header, 0)
         harvested.start()
         for _ in range(100):  # round trips to the host: some ten milliseconds, hundreds of steps
-            toolstack.look(info)
+            toolstack.query(info)
         assert page(header, 0) == before
         assert harvested.is_alive()
     finally:
         lib.log_unlock(control)
         harvested.join()
-    wait_step(info, toolstack.look(info).step + 100)
+    wait_step(info, toolstack.query(info).step + 100)
 
 
 @pytest.mark.embedded_only("tests/system/xen/inside/test_invalidation.py is the same for Xen")
@@ -137,7 +137,7 @@ def test_stale_mapping_shows_old_frame_and_keeps_it_charged(backend: EmbeddedRig
     assert toolstack.balloon_out(info, out) == len(out)
     before = [page(base, pfn - 512) for pfn in out]
     assert all(any(content) for content in before)  # the frames are still there
-    wait_step(info, toolstack.look(info).step + 1000)
+    wait_step(info, toolstack.query(info).step + 1000)
     assert [page(base, pfn - 512) for pfn in out] == before  # and were not reused
     assert table.p2m_changes() == set(out)
     assert table.p2m_changes() == set()
@@ -165,7 +165,7 @@ def test_balloon_out_clears_dirty_bit(backend: EmbeddedRig) -> None:
     assert 1000 in table.harvest(PEEK)
     assert toolstack.balloon_out(info, [1000]) == 1
     assert 1000 not in table.harvest(PEEK)
-    assert toolstack.look(info).info.ram_pages == 1023
+    assert toolstack.query(info).info.ram_pages == 1023
 
 
 @pytest.mark.embedded_only("the toolstack of Xen cannot name the pages that a guest gives back")
@@ -176,7 +176,7 @@ def test_mapping_of_scattered_frames_shows_correct_pages(backend: EmbeddedRig) -
     pfns = random.Random(5).sample(range(1, 1024), 500)
     assert toolstack.balloon_out(info, pfns) == 500
     assert toolstack.balloon_in(info, sorted(pfns)) == 500
-    wait_step(info, toolstack.look(info).step + 1000)
+    wait_step(info, toolstack.query(info).step + 1000)
     domain.enable_dirty_log()
     whole = [table.map(first, EXTENT_PAGES) for first in (0, EXTENT_PAGES)]
     assert table.suspend() == 0

@@ -1,4 +1,4 @@
-"""What a guest sends by real interfaces leaves in order, once its epoch is released, and never before."""
+"""NetworkOutput on real interfaces: frames are transmitted in order, and only after their epoch is released."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ LIMIT = 1 << 20  # bytes
 
 @pytest.fixture
 def guest(net: Network) -> Iterator[socket.socket]:
-    """The guest's side, which sends nothing but what the test does."""
-    net.guest.silence()
+    """The guest's packet socket. The guest sends nothing else."""
+    net.guest.disable_ipv6()
     with net.guest.wire() as packets:
         yield packets
 
@@ -42,7 +42,7 @@ def client(net: Network) -> Iterator[socket.socket]:
 
 @pytest.fixture
 def protect(net: Network, tmp_path: Path) -> Iterator[Callable[..., NetworkOutput]]:
-    """Makes the output buffer of an engine, and ends its threads after the test."""
+    """Return a factory for output buffers, which are closed after the test."""
     made = []
 
     def make(*names: str) -> NetworkOutput:
@@ -64,19 +64,19 @@ def has(output: NetworkOutput, held: int) -> bool:
 
 
 def end_epoch(output: NetworkOutput, held: int) -> int:
-    """Do what a pause does, by the table of csrc/output.h, once so many frames are held. Returns the epoch's number."""
+    """Wait until `held` frames are buffered, then close the epoch as a pause does. Returns the epoch's number."""
     until(lambda: has(output, held), f"{held} frames")
     return int(lib.ck_packet_ring_close_epoch(output._require_open().state))
 
 
 def as_before(net: Network, name: str = "vif1.0") -> bool:
-    """Whether nothing of ours is left in dom0."""
+    """Return whether dom0 has no qdisc or tap of checkpointd."""
     index = tc.index_of(name)
     assert index is not None
     return not tc.has_qdisc(index) and "ck" not in net.dom0.ip("-brief link show type tun")
 
 
-def test_frames_pass_at_once_until_the_first_epoch(
+def test_frames_pass_until_plugged_and_after_close(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     output = protect()
@@ -96,7 +96,7 @@ def test_frames_pass_at_once_until_the_first_epoch(
     assert next_text(client) == b"after"
 
 
-def test_ten_epochs_are_open_at_once_and_released_in_bunches(
+def test_ten_buffered_epochs_are_released_in_batches(
     protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     output = protect()
@@ -116,7 +116,7 @@ def test_ten_epochs_are_open_at_once_and_released_in_bunches(
 
 
 def next_of_guest(client: socket.socket) -> bytes:
-    """Return the next frame from the guest that the client gets."""
+    """Return the next frame that the client receives from the guest."""
     while True:
         received = client.recv(70_000)
         if received[6:12] == bytes.fromhex(GUEST_MAC.replace(":", "")):
@@ -124,13 +124,13 @@ def next_of_guest(client: socket.socket) -> bytes:
 
 
 def passed(net: Network, client: socket.socket) -> list[bytes]:
-    """Return the guest's frames that the client has got by now. Dom0 sends a last one, which comes behind them."""
+    """Return the guest's frames that the client has received so far. A marker frame from dom0 ends the list."""
     with net.dom0.wire("uplink") as packets:
         packets.send(frame(b"the last"))
     return list(iter(lambda: next_of_guest(client), frame(b"the last")))
 
 
-def test_every_protocol_is_held_and_leaves_in_order(
+def test_every_protocol_is_buffered_and_released_in_order(
     net: Network, protect: Callable[..., NetworkOutput], client: socket.socket
 ) -> None:
     for address in (CLIENT, CLIENT6):
@@ -138,12 +138,12 @@ def test_every_protocol_is_held_and_leaves_in_order(
     net.guest.ip("route add default dev eth0")  # for the group
     output = protect()
     output.plug()
-    assert output._require_open().flush(60)  # what the guest's kernel has sent before
+    assert output._require_open().flush(60)  # frames that the guest's kernel has sent earlier
     passed(net, client)
     expected: list[bytes] = []
 
     def send(by: socket.socket, to: str, text: bytes) -> None:
-        """Send a packet and wait until it is held, so that its place is certain."""
+        """Send a packet and wait until it is buffered, so that the order is deterministic."""
         before = output.stats().buffered_packets
         by.sendto(text, (to, 7)) if to else by.send(text)
         until(lambda: output.stats().buffered_packets > before, f"{text!r} is held")
@@ -156,11 +156,11 @@ def test_every_protocol_is_held_and_leaves_in_order(
         for packets, to in ((four, CLIENT), (six, CLIENT6), (four, "224.0.0.251"), (six, "ff05::fb")):
             send(packets, to, to.encode())
             expected.append(to.encode())
-        # The guest asks who has these addresses: by ARP, and by neighbour discovery.
+        # The guest resolves these addresses, by ARP and by neighbour discovery.
         for packets, to in ((four, "10.0.0.9"), (six, "fd00::9")):
             send(packets, to, b"")
             expected.append(socket.inet_pton(packets.family, to))
-        for text, vlan in ((b"a kind of its own", None), (b"in a VLAN", 7)):
+        for text, vlan in ((b"custom ethertype", None), (b"in a VLAN", 7)):
             send(raw, "", frame(text, vlan))
             expected.append(text)
     assert passed(net, client) == []
@@ -173,7 +173,7 @@ def test_every_protocol_is_held_and_leaves_in_order(
 
 
 @pytest.mark.parametrize("interface", ["eth0", "eth0.7"])
-def test_tcp_leaves_whole_and_in_large_frames(
+def test_tcp_stream_arrives_intact_in_gso_frames(
     net: Network, protect: Callable[..., NetworkOutput], client: socket.socket, interface: str
 ) -> None:
     if interface != "eth0":
@@ -213,7 +213,7 @@ def test_tcp_leaves_whole_and_in_large_frames(
         engine.result()
     assert received == data
     client.settimeout(0)
-    assert largest(client) > 10_000  # bytes; the wire takes 1514
+    assert largest(client) > 10_000  # bytes; a frame on the wire has at most 1514
 
 
 def largest(packets: socket.socket) -> int:
@@ -225,10 +225,10 @@ def largest(packets: socket.socket) -> int:
     return max(sizes)
 
 
-def test_under_load_no_frame_comes_before_the_release_of_its_epoch(
+def test_no_frame_is_released_early_under_load(
     protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
-    """Each frame has a number. So it is known at the end of an epoch which frames belong to later ones."""
+    """Frames are numbered, so those of later epochs can be identified."""
     last = 5_000
     output = protect()
     output.plug()
@@ -271,7 +271,7 @@ def test_under_load_no_frame_comes_before_the_release_of_its_epoch(
     assert seen == sorted(seen)
 
 
-def test_frames_may_be_larger_than_usual(
+def test_jumbo_frames_pass(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     for host, name in ((net.guest, "eth0"), (net.dom0, "vif1.0"), (net.dom0, "uplink"), (net.client, "eth0")):
@@ -281,7 +281,7 @@ def test_frames_may_be_larger_than_usual(
     assert next_text(client) == b"x" * 9000
 
 
-def test_the_hold_outlasts_what_happens_to_the_interface(
+def test_buffering_survives_interface_reconfiguration(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     output = protect()
@@ -304,29 +304,29 @@ def test_the_hold_outlasts_what_happens_to_the_interface(
     assert as_before(net, "web0")
 
 
-def test_the_order_is_kept_across_interfaces(
+def test_order_is_preserved_across_interfaces(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
     output = protect("vif1.0", "vif1.1")
     output.plug()
-    net.guest.silence()
-    said = output.stats().buffered_packets  # by the new interface, before it was silenced
+    net.guest.disable_ipv6()
+    initial = output.stats().buffered_packets  # sent by the new interface before IPv6 was disabled
     with net.guest.wire("eth1") as other:
         for number in range(6):
             (guest, other)[number % 2].send(frame(b"%d" % number))
-            closed = end_epoch(output, held=said + number + 1)
+            closed = end_epoch(output, held=initial + number + 1)
     output.release(closed)
     assert [next_text(client) for _ in range(6)] == [b"%d" % number for number in range(6)]
 
 
-def test_a_new_interface_is_shut_before_it_is_led_to_the_gate(
+def test_new_interface_is_blocked_until_its_tap_exists(
     net: Network, protect: Callable[..., NetworkOutput], client: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     output = protect()
     output.plug()
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
-    net.guest.silence()
+    net.guest.disable_ipv6()
     passed(net, client)
     with net.guest.wire("eth1") as packets:
         made = tc.create_tap
@@ -340,7 +340,7 @@ def test_a_new_interface_is_shut_before_it_is_led_to_the_gate(
         held = output.stats().buffered_packets
         packets.send(frame(b"held"))
         closed = end_epoch(output, held=held + 1)
-        output.sync_interfaces(["vif1.0"])  # not named any more, and still there
+        output.sync_interfaces(["vif1.0"])  # no longer listed, but it still exists
         output.release(closed)
         assert next_text(client) == b"held"
     net.dom0.ip("link del vif1.1")
@@ -361,7 +361,7 @@ def test_a_new_interface_is_shut_before_it_is_led_to_the_gate(
         "tc filter delete dev ck0 egress pref 1",
     ],
 )
-def test_what_others_remove_is_put_back(
+def test_removed_filter_or_tap_is_repaired(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket, removed: str
 ) -> None:
     output = protect()
@@ -379,7 +379,7 @@ def test_what_others_remove_is_put_back(
     assert as_before(net)
 
 
-def test_a_new_interface_is_shut_even_if_the_note_cannot_be_written(
+def test_new_interface_is_blocked_if_state_file_is_unwritable(
     net: Network, protect: Callable[..., NetworkOutput], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
@@ -396,7 +396,7 @@ def test_a_new_interface_is_shut_even_if_the_note_cannot_be_written(
     assert tc.is_redirected(index)
 
 
-def test_the_next_engine_holds_an_interface_that_was_renamed(
+def test_restarted_primary_buffers_renamed_interface(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     first = protect()
@@ -411,7 +411,7 @@ def test_the_next_engine_holds_an_interface_that_was_renamed(
     assert next_text(client) == b"held"
 
 
-def test_a_guest_may_have_no_interface_at_first(
+def test_interface_that_appears_later_is_buffered(
     net: Network, protect: Callable[..., NetworkOutput], guest: socket.socket, client: socket.socket
 ) -> None:
     output = protect("vif7.0")
@@ -423,8 +423,8 @@ def test_a_guest_may_have_no_interface_at_first(
     assert next_text(client) == b"held"
 
 
-def test_a_routed_interface_is_held_like_a_bridged_one(net: Network, protect: Callable[..., NetworkOutput]) -> None:
-    """Dom0 is the guest's router, and takes only frames for its own MAC address."""
+def test_routed_interface_is_buffered(net: Network, protect: Callable[..., NetworkOutput]) -> None:
+    """Dom0 is the guest's router, and accepts only frames for its own MAC address."""
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03", bridged=False)
     net.dom0.ip("address add 10.1.0.254/24 dev vif1.1")
     net.guest.ip("address add 10.1.0.1/24 dev eth1")
@@ -436,14 +436,14 @@ def test_a_routed_interface_is_held_like_a_bridged_one(net: Network, protect: Ca
     ):
         dom0.bind(("10.1.0.254", 7))
         guest.sendto(b"routed", ("10.1.0.254", 7))
-        until(lambda: output.stats().buffered_packets, "the guest's question for the address")
-        assert "10.1.0.1 " not in net.dom0.ip("neighbour")  # dom0 has not heard it
+        until(lambda: output.stats().buffered_packets, "the guest's ARP request")
+        assert "10.1.0.1 " not in net.dom0.ip("neighbour")  # dom0 has not received it
         output.unplug()
         dom0.settimeout(60)
         assert dom0.recv(9) == b"routed"
 
 
-def test_what_does_not_fit_is_dropped_and_counted_by_interface(
+def test_overflow_is_dropped_and_counted_by_interface(
     protect: Callable[..., NetworkOutput], guest: socket.socket
 ) -> None:
     output = protect()

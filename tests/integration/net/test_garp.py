@@ -1,4 +1,4 @@
-"""The network learns where a guest is, before the guest has said anything."""
+"""The network learns a guest's location before the guest has sent anything."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 
 from checkpointd.net import tc
 from checkpointd.net.garp import announce, request
+from checkpointd.util.problem import Problem
 from tests.support.processes import until
 from tests.support.rigs.network import GUEST_MAC, Network
 
@@ -23,24 +24,24 @@ def receive(packets: socket.socket) -> bytes:
 
 
 def port_of(net: Network, mac: str) -> str | None:
-    """The port behind which the bridge of dom0 looks for this address."""
+    """Return the port on which dom0's bridge has learnt this address."""
     known = json.loads(net.dom0.run("bridge", "-json", "fdb", "show", "br", "br0", "dynamic"))
     return next((entry["ifname"] for entry in known if entry["mac"] == mac), None)
 
 
-def test_the_request_is_the_one_that_qemu_sends() -> None:
+def test_request_matches_qemu() -> None:
     mac = "00163e000001"
     assert request(GUEST_MAC).hex() == (
         "ffffffffffff" + mac + "8035" + "0001" + "0800" + "06" + "04" + "0003" + mac + "00000000" + mac + "00000000"
     ).ljust(120, "0")
 
 
-def test_switches_learn_at_once_and_the_bridge_once_the_guest_is_connected(net: Network) -> None:
+def test_announce_reaches_switches_immediately_and_bridge_once_connected(net: Network) -> None:
     net.guest.ip("link set eth0 down")
     with net.client.wire() as client:
         client.settimeout(60)
-        client.send(request(GUEST_MAC))  # as from the host on which the guest was
-        until(lambda: port_of(net, GUEST_MAC) == "uplink", "the guest's old place")
+        client.send(request(GUEST_MAC))  # as if from the guest's previous host
+        until(lambda: port_of(net, GUEST_MAC) == "uplink", "the guest's old port")
         announce({"vif1.0": GUEST_MAC})
         assert receive(client) == request(GUEST_MAC)
     assert port_of(net, GUEST_MAC) == "uplink"
@@ -50,10 +51,10 @@ def test_switches_learn_at_once_and_the_bridge_once_the_guest_is_connected(net: 
         announce({"vif1.0": GUEST_MAC})
         return port_of(net, GUEST_MAC) == "vif1.0"
 
-    until(learnt, "the guest's new place")
+    until(learnt, "the guest's new port")
 
 
-def test_an_interface_that_is_gone_or_routed_is_left_out(net: Network) -> None:
+def test_announce_skips_missing_or_routed_interface(net: Network) -> None:
     net.dom0.ip("link set vif1.0 nomaster")
     announce({"vif1.0": GUEST_MAC, "vif9.0": GUEST_MAC})
 
@@ -71,11 +72,16 @@ def test_announce_bridge_down_does_not_affect_other_interfaces(net: Network) -> 
 
 def test_announce_kernel_error_is_returned_for_each_interface(net: Network, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tc, "create_tap", Mock(side_effect=OSError("no tun")))
-    assert announce({"vif1.0": GUEST_MAC, "uplink": GUEST_MAC}) == {"vif1.0": "no tun", "uplink": "no tun"}
+    pending = announce({"vif1.0": GUEST_MAC, "uplink": GUEST_MAC})
+    assert pending == dict.fromkeys(
+        ("vif1.0", "uplink"), Problem("announce-failed", "The kernel returned an error: no tun.")
+    )
 
 
 def test_announce_port_blocked_by_stp_is_pending(net: Network) -> None:
     net.dom0.ip("link set vif1.0 nomaster")
     net.dom0.ip("link set br0 type bridge forward_delay 3000 stp_state 1")
     net.dom0.ip("link set vif1.0 master br0")
-    assert announce({"vif1.0": GUEST_MAC}) == {"vif1.0": "its bridge port is not forwarding"}
+    assert {name: each.code for name, each in announce({"vif1.0": GUEST_MAC}).items()} == {
+        "vif1.0": "port-not-forwarding"
+    }

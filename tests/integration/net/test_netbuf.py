@@ -1,4 +1,4 @@
-"""Frames of real interfaces are held in the gate, and leave whole and in order once they are released."""
+"""NetBuffer on real interfaces: frames are buffered, and transmitted intact and in order when released."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from checkpointd.net.base import OutputStats
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT, CLIENT_MAC, GUEST_MAC, Network, network
 
-KIND = b"\x88\xb5"  # an ethertype for experiments (IEEE 802), which nobody else here uses
+KIND = b"\x88\xb5"  # an ethertype for experiments (IEEE 802), which no other program uses
 LIMIT = 1 << 20  # bytes
 SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
 
 
 class Guest:
-    """A guest whose interfaces are led through a gate, a client beside it, and the engine's part in the pause."""
+    """A guest whose interfaces are redirected to a NetBuffer, and a client."""
 
-    def __init__(self, net: Network, gate: NetBuffer) -> None:
-        self.net, self.gate = net, gate
-        with net.guest.entered():  # by itself it then sends nothing, and frames can be counted
+    def __init__(self, net: Network, netbuf: NetBuffer) -> None:
+        self.net, self.netbuf = net, netbuf
+        with net.guest.entered():  # so that the guest's kernel sends nothing, and frames can be counted
             Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1", encoding="ascii")
-        self.take_in("vif1.0")
+        self.redirect("vif1.0")
         self.card, self.client = net.guest.wire(), net.client.wire()
         self.client.settimeout(TIMEOUT)
-        self.client.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 << 20)  # whatever is released at once
+        self.client.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 << 20)  # enough for any released burst
 
-    def take_in(self, name: str) -> tc.Tap:
+    def redirect(self, name: str) -> tc.Tap:
         index = tc.index_of(name)
         assert index is not None
         tap = tc.create_tap(index)
-        self.gate.add(name, tap.fd)
+        self.netbuf.add(name, tap.fd)
         tc.set_redirect(index, tap.index)
         return tap
 
@@ -57,13 +57,13 @@ class Guest:
 
     def pause(self) -> int:
         closed = ffi.new("uint64_t *")
-        output = ffi.cast("struct ck_output *", self.gate.table)
+        output = ffi.cast("struct ck_output *", self.netbuf.table)
         assert output.close(output.self, closed) == 0
         return int(closed[0])
 
     @property
     def stats(self) -> OutputStats:
-        return OutputStats.of(self.gate.state)
+        return OutputStats.of(self.netbuf.state)
 
     def wait_buffered(self, frames: int) -> None:
         until(lambda: self.stats.buffered_packets == frames, f"{frames} frames held")
@@ -71,43 +71,43 @@ class Guest:
 
 @pytest.fixture
 def guest() -> Iterator[Guest]:
-    gate = NetBuffer(LIMIT)
+    netbuf = NetBuffer(LIMIT)
     with network() as net, net.dom0.entered():
-        made = Guest(net, gate)
+        made = Guest(net, netbuf)
         yield made
-        gate.close()
+        netbuf.close()
         made.card.close()
         made.client.close()
 
 
-def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(guest: Guest) -> None:
+def test_ten_buffered_epochs_are_released_in_batches(guest: Guest) -> None:
     guest.send("open")
     assert guest.received(1) == ["open"]
-    guest.gate.plug()
+    guest.netbuf.plug()
     for epoch in range(1, 11):
         for i in range(3):
             guest.send(f"{epoch} {i}")
         guest.wait_buffered(3 * epoch)
         assert guest.pause() == epoch
     for first, last in ((1, 1), (2, 5), (6, 6), (7, 10)):
-        guest.gate.release(last)
+        guest.netbuf.release(last)
         assert guest.received(3 * (last - first + 1)) == [f"{n} {i}" for n in range(first, last + 1) for i in range(3)]
-        assert guest.gate.flush(TIMEOUT)
+        assert guest.netbuf.flush(TIMEOUT)
         assert guest.stats.buffered_packets == 3 * (10 - last)
     assert guest.stats.released_packets == 31
 
 
-def test_the_first_frame_of_an_epoch_tells_that_output_waits(guest: Guest) -> None:
-    guest.gate.plug()
+def test_first_frame_of_each_epoch_signals_fileno(guest: Guest) -> None:
+    guest.netbuf.plug()
     for _ in range(2):
         guest.send("waits")
-        assert select.select([guest.gate], [], [], TIMEOUT)[0]
-        os.read(guest.gate.fileno(), 8)
+        assert select.select([guest.netbuf], [], [], TIMEOUT)[0]
+        os.read(guest.netbuf.fileno(), 8)
         guest.pause()
 
 
-def test_frames_of_64_kib_stay_whole(guest: Guest) -> None:
-    """A guest leaves it to its card to cut TCP's data into segments, and to fill in checksums."""
+def test_gso_frames_are_not_segmented(guest: Guest) -> None:
+    """The guest offloads TCP segmentation and checksums to its network card."""
     data = os.urandom(8 << 20)
     listener = guest.net.client.socket_of(socket.AF_INET, socket.SOCK_STREAM)
     sender = guest.net.guest.socket_of(socket.AF_INET, socket.SOCK_STREAM)
@@ -121,31 +121,31 @@ def test_frames_of_64_kib_stay_whole(guest: Guest) -> None:
         with receiver:
             assert receiver.recv(len(data), socket.MSG_WAITALL) == data
         sending.join()
-    assert guest.stats.released_packets < len(data) / 10_000  # so most were far larger than the 1500 of the wire
+    assert guest.stats.released_packets < len(data) / 10_000  # so most frames were far larger than the MTU
 
 
-def test_what_does_not_fit_is_dropped_and_counted_by_interface(guest: Guest) -> None:
-    guest.gate.plug()
+def test_overflow_is_dropped_and_counted_by_interface(guest: Guest) -> None:
+    guest.netbuf.plug()
     sent = LIMIT // 50
     for i in range(sent):
         guest.send(str(i))
     until(lambda: guest.stats.buffered_packets + guest.stats.dropped_packets == sent, "every frame held or counted")
     held = guest.stats.buffered_packets
     assert guest.stats.buffered_bytes <= LIMIT
-    assert guest.gate.dropped() == {"vif1.0": sent - held}
+    assert guest.netbuf.dropped() == {"vif1.0": sent - held}
     assert held < sent
-    guest.gate.unplug()
+    guest.netbuf.unplug()
     assert guest.received(held) == [str(i) for i in range(held)]
-    guest.send("goes on")
-    assert guest.received(1) == ["goes on"]
+    guest.send("afterwards")
+    assert guest.received(1) == ["afterwards"]
 
 
-def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
+def test_removing_interface_does_not_affect_others(guest: Guest) -> None:
     guest.net.plug(guest.net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
     with guest.net.guest.wire("eth1") as second:
         for how in ("removed", "deleted"):
-            tap = guest.take_in("vif1.1")
-            guest.gate.plug()
+            tap = guest.redirect("vif1.1")
+            guest.netbuf.plug()
             guest.send("first")
             guest.wait_buffered(1)
             guest.send("second", second)
@@ -153,28 +153,28 @@ def test_interfaces_come_and_go_while_others_send(guest: Guest) -> None:
             guest.send("third")
             guest.wait_buffered(3)
             if how == "removed":
-                guest.gate.remove("vif1.1")
+                guest.netbuf.remove("vif1.1")
             else:
                 guest.net.dom0.ip(f"link delete {tc.name_of(tap.index)}")
-            guest.gate.unplug()
+            guest.netbuf.unplug()
             assert guest.received(2) == ["first", "third"]
-            assert guest.gate.flush(TIMEOUT)
+            assert guest.netbuf.flush(TIMEOUT)
             if how == "deleted":
-                assert guest.gate.dropped() == {"vif1.0": 0, "vif1.1": 1}
-                guest.gate.remove("vif1.1")
+                assert guest.netbuf.dropped() == {"vif1.0": 0, "vif1.1": 1}
+                guest.netbuf.remove("vif1.1")
     assert guest.stats.dropped_packets == 2
-    assert guest.gate.dropped() == {"vif1.0": 0}
+    assert guest.netbuf.dropped() == {"vif1.0": 0}
 
 
-def test_a_tap_that_was_down_carries_frames_again(guest: Guest) -> None:
+def test_tap_carries_frames_again_after_being_down(guest: Guest) -> None:
     (tap,) = (name for _, name in socket.if_nameindex() if name.startswith("ck"))
-    guest.gate.plug()
+    guest.netbuf.plug()
     guest.send("lost")
     guest.wait_buffered(1)
     guest.net.dom0.ip(f"link set {tap} down")
-    guest.gate.unplug()
-    assert guest.gate.flush(TIMEOUT)
-    assert guest.gate.dropped() == {"vif1.0": 1}
+    guest.netbuf.unplug()
+    assert guest.netbuf.flush(TIMEOUT)
+    assert guest.netbuf.dropped() == {"vif1.0": 1}
     guest.net.dom0.ip(f"link set {tap} up")
     guest.send("carried")
     assert guest.received(1) == ["carried"]

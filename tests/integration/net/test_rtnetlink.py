@@ -1,4 +1,4 @@
-"""What is told to the kernel by netlink, compared with what `ip` and `tc` read there, and the other way round."""
+"""The rtnetlink client, cross-checked with `ip` and `tc`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from checkpointd.native import redirect
 from checkpointd.net.rtnetlink import EGRESS, INGRESS, Netlink
 from tests.support.rigs.network import Network
 
-GONE = 2**31 - 1  # the index of no interface
+GONE = 2**31 - 1  # an index that no interface has
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def put(netlink: Netlink, index: int, parent: int, pref: int, name: str) -> None
     os.close(program)
 
 
-def test_an_interface_is_as_it_was_ordered(net: Network, netlink: Netlink) -> None:
+def test_set_up_sets_queue_alias_and_state(net: Network, netlink: Netlink) -> None:
     net.dom0.ip("link add test0 type bridge")
     netlink.set_up(link(net, "test0")["ifindex"], queue=77, alias="what shöp sends")
     now = link(net, "test0")
@@ -42,13 +42,13 @@ def test_an_interface_is_as_it_was_ordered(net: Network, netlink: Netlink) -> No
     assert "UP" in now["flags"]
 
 
-def test_the_bridge_of_an_interface_is_found(net: Network, netlink: Netlink) -> None:
+def test_master_returns_bridge(net: Network, netlink: Netlink) -> None:
     bridge = link(net, "br0")["ifindex"]
     assert netlink.master(link(net, "vif1.0")["ifindex"]) == bridge
     assert netlink.master(bridge) == 0
 
 
-def test_tc_sees_the_same_qdisc_and_programs(net: Network, netlink: Netlink) -> None:
+def test_qdisc_and_filters_match_tc_output(net: Network, netlink: Netlink) -> None:
     index = link(net, "vif1.0")["ifindex"]
     assert netlink.qdisc(index) is None
     netlink.add_clsact(index)
@@ -61,8 +61,8 @@ def test_tc_sees_the_same_qdisc_and_programs(net: Network, netlink: Netlink) -> 
     put(netlink, index, EGRESS, 3, "out")
     assert netlink.filters(index, INGRESS) == [(2, "bpf", "in its place"), (9, "bpf", "last")]
     assert netlink.filters(index, EGRESS) == [(3, "bpf", "out")]
-    said = json.loads(net.dom0.tc("-json filter show dev vif1.0 ingress"))
-    found = [each for each in said if "options" in each]
+    listed = json.loads(net.dom0.tc("-json filter show dev vif1.0 ingress"))
+    found = [each for each in listed if "options" in each]
     assert [(each["pref"], each["protocol"], each["options"]["bpf_name"]) for each in found] == [
         (2, "all", "in its place"),
         (9, "all", "last"),
@@ -74,12 +74,12 @@ def test_tc_sees_the_same_qdisc_and_programs(net: Network, netlink: Netlink) -> 
     assert "clsact" not in net.dom0.tc("qdisc show dev vif1.0")
 
 
-def test_the_older_qdisc_is_told_apart(net: Network, netlink: Netlink) -> None:
+def test_ingress_qdisc_is_distinguished_from_clsact(net: Network, netlink: Netlink) -> None:
     net.dom0.tc("qdisc add dev vif1.0 ingress")
     assert netlink.qdisc(link(net, "vif1.0")["ifindex"]) == "ingress"
 
 
-def test_the_kernels_reasons_are_errors(netlink: Netlink) -> None:
+def test_missing_interface_raises_enodev(netlink: Netlink) -> None:
     for ask in (
         lambda: netlink.master(GONE),
         lambda: netlink.add_clsact(GONE),

@@ -10,14 +10,15 @@ from contextlib import suppress
 import pytest
 import zmq
 
-from checkpointd.net.shared_link import Interface, describe, sharing
+from checkpointd.net.shared_link import Interface, check, sharing
+from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, bound_port, dealer, new_context, router
 from tests.support.processes import TIMEOUT
 from tests.support.rigs.network import CLIENT, CLIENT6, Network, network
 
 TC_PRIO_INTERACTIVE = 6  # <linux/pkt_sched.h>
-SHARED = "heartbeats share uplink (qdisc noqueue) with guest traffic from "
+SHARED = "Heartbeats share uplink (qdisc noqueue) with guest traffic from "
 
 
 def marks(port: int) -> list[tuple[int, int]]:
@@ -56,33 +57,33 @@ def net() -> Iterator[Network]:
         yield made
 
 
-def link_to(net: Network, peer: str, *commands: str) -> str:
+def link_to(net: Network, peer: str, *commands: str) -> Problem | None:
     for command in commands:
         net.dom0.ip(command)
     with net.dom0.entered():
-        return describe(peer)
+        return check(peer)
 
 
 @pytest.mark.parametrize(("own", "peer"), [("10.0.0.9/24", CLIENT), ("fd00::9/64 nodad", CLIENT6)])
 def test_link_on_guest_bridge_is_shared(net: Network, own: str, peer: str) -> None:
-    assert link_to(net, peer, f"address add {own} dev br0") == SHARED + "vif1.0"
+    assert str(link_to(net, peer, f"address add {own} dev br0")).startswith(SHARED + "vif1.0. ")
 
 
 def test_link_stacked_on_guest_bridge_with_renamed_vif_is_shared(net: Network) -> None:
     rename = ("link set vif1.0 down", "link set vif1.0 name web0 address fe:ff:ff:ff:ff:ff up")
     stack = ("link add sync0 link br0 up type macvlan", "address add 10.1.0.1/24 dev sync0")
-    assert link_to(net, "10.1.0.2", *rename, *stack) == SHARED + "web0"
+    assert str(link_to(net, "10.1.0.2", *rename, *stack)).startswith(SHARED + "web0. ")
 
 
 def test_dedicated_link_is_shared_only_with_routed_guests(net: Network) -> None:
     net.plug(net.client, "sync0", "eth1", "00:16:3e:00:00:03", bridged=False)
-    assert link_to(net, "10.1.0.2", "address add 10.1.0.1/24 dev sync0") == ""
-    assert "share sync0" in link_to(net, "10.1.0.2", "link set vif1.0 nomaster")
-    assert link_to(net, "127.0.0.1") == ""
+    assert link_to(net, "10.1.0.2", "address add 10.1.0.1/24 dev sync0") is None
+    assert "share sync0" in str(link_to(net, "10.1.0.2", "link set vif1.0 nomaster"))
+    assert link_to(net, "127.0.0.1") is None
 
 
 def test_link_without_route_is_reported_as_unknown(net: Network) -> None:
-    assert "could not be determined" in link_to(net, "192.0.2.1")
+    assert "could not be determined" in str(link_to(net, "192.0.2.1"))
 
 
 def test_vlans_on_one_bond_are_shared() -> None:
@@ -95,7 +96,9 @@ def test_vlans_on_one_bond_are_shared() -> None:
         6: Interface("xenbr0", "bridge", "noqueue", 0, 0, is_vif=False),
         7: Interface("vif4.0", "", "mq", 6, 0, is_vif=True),
     }
-    assert sharing(interfaces, 4) == "heartbeats share eth0 (qdisc mq), eth1 (qdisc mq) with guest traffic from vif4.0"
+    assert str(sharing(interfaces, 4)).startswith(
+        "Heartbeats share eth0 (qdisc mq), eth1 (qdisc mq) with guest traffic from vif4.0. "
+    )
 
 
 def test_internal_port_of_open_vswitch_is_shared() -> None:
@@ -105,4 +108,4 @@ def test_internal_port_of_open_vswitch_is_shared() -> None:
         3: Interface("ovsbr0", "openvswitch", "noqueue", 0, 0, is_vif=False),
         4: Interface("vif4.0", "", "mq", 2, 0, is_vif=True),
     }
-    assert "share eth0" in sharing(interfaces, 3)
+    assert "share eth0" in str(sharing(interfaces, 3))

@@ -1,4 +1,4 @@
-"""The kernel leads a guest's frames to a tap, and fails closed."""
+"""The tc filters redirect a guest's frames to a tap, and fail closed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.rigs.network import KIND, Network, frame, network, next_text
 
 
 def next_of(tap: tc.Tap) -> bytes:
-    """The next of our frames in the tap, with its header."""
+    """Return the next test frame from the tap, with its header."""
     while True:
         read = os.read(tap.fd, 70_000)
         if read[tc.HEADER + 12 : tc.HEADER + 14] == KIND:
@@ -56,7 +56,7 @@ def vif() -> int:
     return index
 
 
-def test_frames_go_to_the_tap_and_on_only_from_there(guest: socket.socket, client: socket.socket) -> None:
+def test_frames_pass_only_through_tap(guest: socket.socket, client: socket.socket) -> None:
     with tap_of(vif()) as tap:
         tc.set_redirect(vif(), tap.index)
         guest.send(frame(b"one"))
@@ -68,20 +68,20 @@ def test_frames_go_to_the_tap_and_on_only_from_there(guest: socket.socket, clien
         assert next_text(client) == b"one"
 
 
-def test_a_tap_that_has_gone_lets_nothing_out_for_ever(guest: socket.socket, client: socket.socket) -> None:
+def test_frames_are_dropped_after_tap_is_closed(guest: socket.socket, client: socket.socket) -> None:
     with tap_of(vif()) as tap:
         tc.set_redirect(vif(), tap.index)
-    guest.send(frame(b"nobody there"))
-    with tap_of(vif()):  # another tap does not take its place
-        guest.send(frame(b"nobody there either"))
+    guest.send(frame(b"no tap"))
+    with tap_of(vif()):  # a new tap does not inherit the redirect
+        guest.send(frame(b"another tap"))
         tc.set_redirect(vif(), None)
-        guest.send(frame(b"shut"))
+        guest.send(frame(b"dropped"))
         tc.set_passthrough(vif())
         guest.send(frame(b"passes"))
         assert next_text(client) == b"passes"
 
 
-def test_a_new_tap_takes_the_place_of_the_old_one(guest: socket.socket) -> None:
+def test_redirect_switches_to_new_tap(guest: socket.socket) -> None:
     with tap_of(vif()) as old, tap_of(vif()) as new:
         tc.set_redirect(vif(), old.index)
         guest.send(frame(b"old"))
@@ -91,8 +91,8 @@ def test_a_new_tap_takes_the_place_of_the_old_one(guest: socket.socket) -> None:
         assert b"new" in next_of(new)
 
 
-def test_what_the_host_itself_sends_is_not_taken_for_the_guests(net: Network, guest: socket.socket) -> None:
-    """Some programs, such as those for LLDP, send by every interface that they find."""
+def test_host_frames_are_kept_out_of_tap(net: Network, guest: socket.socket) -> None:
+    """Some programs, such as LLDP daemons, send on every interface."""
     with tap_of(vif()) as tap:
         tc.set_redirect(vif(), tap.index)
         name = tc.name_of(tap.index)
@@ -103,7 +103,7 @@ def test_what_the_host_itself_sends_is_not_taken_for_the_guests(net: Network, gu
         assert b"the guest's" in next_of(tap)
 
 
-def test_a_tap_needs_no_write_to_the_kernels_settings(
+def test_tap_works_with_read_only_sysctl(
     guest: socket.socket, client: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """systemd makes /proc/sys read-only for the primary's unit (ProtectKernelTunables)."""
@@ -115,7 +115,7 @@ def test_a_tap_needs_no_write_to_the_kernels_settings(
         assert next_text(client) == b"one"
 
 
-def test_our_filter_is_known_by_what_it_does(net: Network) -> None:
+def test_filter_name_shows_its_target(net: Network) -> None:
     assert (tc.filters(vif()), tc.has_qdisc(vif()), tc.is_redirected(vif())) == ([], False, False)
     tc.set_redirect(vif(), None)
     assert tc.filters(vif()) == [Filter(1, "bpf", "checkpointd:drop")]
@@ -128,11 +128,11 @@ def test_our_filter_is_known_by_what_it_does(net: Network) -> None:
     assert not tc.is_redirected(vif())
     tc.clear(vif(), clsact=True)
     assert not tc.has_qdisc(vif())
-    tc.clear(vif(), clsact=True)  # nothing is left, and nothing happens
+    tc.clear(vif(), clsact=True)  # idempotent
 
 
 @pytest.mark.parametrize(("qdisc", "side"), [("clsact", "ingress"), ("clsact", "egress"), ("ingress", "ingress")])
-def test_filters_of_others_stay_as_they_were(net: Network, qdisc: str, side: str) -> None:
+def test_foreign_filters_are_preserved(net: Network, qdisc: str, side: str) -> None:
     net.dom0.tc(f"qdisc add dev vif1.0 {qdisc}")
     with Netlink() as netlink:
         program = redirect.pass_program()
@@ -146,7 +146,7 @@ def test_filters_of_others_stay_as_they_were(net: Network, qdisc: str, side: str
     assert net.dom0.tc(f"filter show dev vif1.0 {side}") == before
 
 
-def test_an_interface_that_is_gone_is_an_error_with_a_name(net: Network) -> None:
+def test_deleted_interface_raises_enodev(net: Network) -> None:
     index = vif()
     net.dom0.ip("link del vif1.0")
     assert (tc.index_of("vif1.0"), tc.name_of(index)) == (None, None)
@@ -155,7 +155,7 @@ def test_an_interface_that_is_gone_is_an_error_with_a_name(net: Network) -> None
     assert raised.value.errno == errno.ENODEV
 
 
-def test_a_program_that_the_kernel_refuses_is_told_in_its_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_program_raises_kernel_error(monkeypatch: pytest.MonkeyPatch) -> None:
     network().close()  # skips without root
 
     class Full:
@@ -168,8 +168,8 @@ def test_a_program_that_the_kernel_refuses_is_told_in_its_words(monkeypatch: pyt
         redirect.pass_program()
 
 
-def test_what_a_tap_has_no_room_for_is_counted(net: Network, guest: socket.socket) -> None:
-    net.guest.silence()
+def test_tap_queue_overflow_is_counted(net: Network, guest: socket.socket) -> None:
+    net.guest.disable_ipv6()
     with tap_of(vif()) as tap:
         net.dom0.ip(f"link set {tc.name_of(tap.index)} txqueuelen 2")
         tc.set_redirect(vif(), tap.index)

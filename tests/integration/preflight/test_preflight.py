@@ -83,9 +83,9 @@ def test_check_passes_and_leaves_no_state(pair: Pair, guest: Guest, standby: Sta
     assert exit_code(results) == 0
     assert {"domain", "ports", "versions", "peer memory", "clock"} <= {result.name for result in results}
     assert standby.service.status()["domains"] == []  # no session, no domain
-    view = toolstack.look(guest.info)
+    view = toolstack.query(guest.info)
     assert not view.engine
-    assert not view.shut
+    assert not view.buffering
 
 
 def test_check_does_not_disturb_protection(pair: Pair, guest: Guest, standby: Standby) -> None:

@@ -119,7 +119,7 @@ def test_refusal_after_failover_skips_toolstack_and_records_peer_as_owner(pair: 
     ending = engine.thread.ending
     assert ending is not None
     assert ending.exit_code == RefusedError.exit_code
-    assert toolstack.look(guest.info).paused
+    assert toolstack.query(guest.info).paused
     hypervisor = Mock(find=lambda **_: guest.info, records=lambda _: records)
     options = PrimaryOptions(domid=guest.info.domid, state_dir=tmp_path / "locks", run_dir=tmp_path / "run")
     with (

@@ -22,7 +22,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, SavedConfig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.kv import UdpTransport
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.snapshot.save import AfterSave, SaveOptions, SaveResult, run_save
 from checkpointd.stream.files import read_chunks
 from checkpointd.stream.verify import Shape, verify
@@ -58,7 +58,7 @@ def read(path: Path, info: DomainInfo) -> tuple[Snapshot, int]:
     built = rebuild(read_chunks(str(path)), native.address_of(snapshot.image), info.nr_pfns)
     snapshot.populated = native.Bitmap.from_bytes(info.nr_pfns, built.populated)
     snapshot.devices = built.devices
-    return snapshot, Context.parse(built.context).step
+    return snapshot, GuestContext.parse(built.context).step
 
 
 def same_as_oracle(path: Path, info: DomainInfo, side: Side) -> int:
@@ -108,7 +108,7 @@ def test_a_guest_that_is_to_be_paused_is_as_it_is_in_the_file(
 ) -> None:
     info = primary.guest("dirty:200@50", pages=1024)
     save(info, after=AfterSave.PAUSE)
-    view = toolstack.look(info)
+    view = toolstack.query(info)
     step = same_as_oracle(run_dir / "guest.save", info, primary)
     assert (view.paused, view.step, view.engine) == (True, step, False)
     now, _ = read_guest(primary.hypervisor, info.domid)
@@ -139,7 +139,7 @@ def test_a_guest_that_could_not_be_destroyed_does_not_go_on_beside_its_image(
     info = primary.guest("dirty:200@50", pages=1024)
     with pytest.raises(HypervisorError, match="it hangs"):
         save(info, after=AfterSave.DESTROY)
-    view = toolstack.look(info)
+    view = toolstack.query(info)
     assert view.paused
     assert view.step == same_as_oracle(run_dir / "guest.save", info, primary)
 
@@ -153,7 +153,7 @@ def test_a_guest_that_has_grown_beyond_its_configuration_is_not_saved(
     with pytest.raises(HypervisorError, match=r"has grown .* Save the guest again"):
         save(info, after=AfterSave.DESTROY)
     assert left(run_dir) == []
-    assert not toolstack.look(info).paused
+    assert not toolstack.query(info).paused
 
 
 def test_pages_that_the_guest_gave_back_are_not_in_the_image(
@@ -190,7 +190,7 @@ def test_a_full_disk_leaves_no_file_and_a_running_guest(
     with pytest.raises(StreamError, match="cannot be written: File too large"):
         save(info, after=after)
     assert left(run_dir) == []
-    wait_step(info, toolstack.look(info).step + 2)
+    wait_step(info, toolstack.query(info).step + 2)
 
 
 def test_a_failure_after_the_last_pause_leaves_a_running_guest(
@@ -201,7 +201,7 @@ def test_a_failure_after_the_last_pause_leaves_a_running_guest(
     standing = []
 
     def full(descriptor: int) -> None:
-        standing.append(toolstack.look(info).step)
+        standing.append(toolstack.query(info).step)
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
@@ -217,12 +217,12 @@ def test_a_guest_that_outruns_the_copy_is_told_and_runs_on(
     info = primary.guest("dirty:900@1000", pages=1024)
 
     def outrun(done: int, total: int) -> None:
-        wait_step(info, toolstack.look(info).step + 900)  # a step is a page
+        wait_step(info, toolstack.query(info).step + 900)  # a step is a page
 
     with pytest.raises(ProtectionLostError, match="larger --checkpoint-buffer"):
         save(info, outrun, arena=1 << 20)
     assert left(run_dir) == []
-    wait_step(info, toolstack.look(info).step + 2)
+    wait_step(info, toolstack.query(info).step + 2)
     save(info, arena=4 << 20)  # as large as the guest: always enough
     same_as_oracle(run_dir / "guest.save", info, primary)
 
@@ -252,7 +252,7 @@ def test_a_signal_leaves_no_file_and_a_running_guest(
         save(info, lambda done, total: os.kill(os.getpid(), deadly), arena=1 << 20)
     assert ended.value.code == 128 + deadly
     assert left(run_dir) == []
-    wait_step(info, toolstack.look(info).step + 2)
+    wait_step(info, toolstack.query(info).step + 2)
 
 
 def test_a_file_that_exists_is_replaced_only_by_force(
@@ -278,7 +278,7 @@ def test_too_little_room_is_told_beforehand(
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result(fields))
     with pytest.raises(StateError, match=r"has \d MiB free, .* takes about 8 MiB"):
         save(info)
-    assert not toolstack.look(info).engine
+    assert not toolstack.query(info).engine
 
 
 # -- the command ----------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ import pytest
 from checkpointd import native
 from checkpointd.demo.proof import Snapshot
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.snapshot.writer import SnapshotWriter
 from checkpointd.stream.verify import verify
 from checkpointd.util.errors import ProtectionLostError
@@ -39,7 +39,7 @@ def test_each_epoch_matches_oracle(primary: Side, tmp_path: Path) -> None:
             built = rebuild([data[:end]], native.address_of(snapshot.image), info.nr_pfns)
             snapshot.populated = native.Bitmap.from_bytes(info.nr_pfns, built.populated)
             snapshot.devices = built.devices
-            steps.append(Context.parse(built.context).step)
+            steps.append(GuestContext.parse(built.context).step)
             verdict = snapshot.against([primary.log(info)], steps[-1])
         assert verdict.equal, verdict.difference
     assert steps == sorted(set(steps)), "the guest ran between the epochs"
@@ -51,7 +51,7 @@ def test_arena_overflow_at_every_pause_aborts(primary: Side) -> None:
     info = primary.guest("dirty:300@1000", pages=1024)
 
     def slow_write(data: object) -> None:
-        wait_step(info, toolstack.look(info).step + 300)
+        wait_step(info, toolstack.query(info).step + 300)
 
     with (
         closing(primary.hypervisor.attach(info.domid)) as domain,

@@ -291,7 +291,7 @@ class _EpochScenario(_Scenario):
             self.on.process_of(SECONDARY).state("engine-lost", since=self._secondary_since)
             view = self.on.guest_view()
             self.check(not view.engine and not view.paused, f"still attached or paused: {view}")
-            self.check(view.shut, "the engine's death has unblocked the output")
+            self.check(view.buffering, "the engine's death has unblocked the output")
             self.check(self.on.clients.no_replies_for(0.3), "output was released without an engine")
             until(lambda: self.on.guest_view().step > view.step, "a guest step without an engine")
         self.on.start_primary()

@@ -1,4 +1,4 @@
-"""An embedded guest without a host, and input logs that no host has written."""
+"""An embedded guest without a host, and hand-built input logs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.hypervisor.embedded.replay import Memory
+from checkpointd.hypervisor.embedded.replay import ReplayedGuest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -19,7 +19,7 @@ UUID = "12345678-9abc-4ef0-8123-456789abcdef"
 
 
 class Guest:
-    """A guest of which each input is one step."""
+    """A guest that runs one step for each input."""
 
     def __init__(self, program: str = "kv", nr_pfns: int = 64, disk_blocks: int = 0) -> None:
         fd = os.memfd_create("test-guest")
@@ -27,7 +27,7 @@ class Guest:
         self.machine = lib.machine_new(fd, nr_pfns, ffi.NULL, 1)
         os.close(fd)
         assert lib.guest_boot(self.machine, program.encode(), bytes(16), disk_blocks) == 0
-        self.memory = Memory(self.machine, disk_blocks)
+        self.memory = ReplayedGuest(self.machine, disk_blocks)
         self.result = ffi.new("struct step_result *")
 
     def step(self, kind: int, data: bytes = b"") -> str:
@@ -40,7 +40,7 @@ class Guest:
 
 
 def entry(step: int, kind: int, data: bytes) -> bytes:
-    """Return one entry of an input log, made as the format says and without the host's code."""
+    """Return an input log entry, built from the documented format independently of the host's code."""
     sender = bytes(10) + b"\xff\xff\x7f\0\0\1"
     head = struct.pack("<4sHHQ16sII", b"CKIN", kind, 5000, step, sender, len(data), zlib.crc32(data))
     return head + struct.pack("<II", zlib.crc32(head), 0) + data

@@ -1,7 +1,7 @@
 /*
  * A hypervisor for the tests of the native pause: one guest whose frames lie in a memfd in any order, a dirty log,
- * a journal of calls, and one fault that can be armed for any passage of any function. It behaves as csrc/hypervisor.h
- * says, which includes the unkind parts: a mapping shows the frame it was made of, and a hole is a fault.
+ * a journal of calls, and one fault that can be armed for any call of any function. It implements csrc/hypervisor.h
+ * with its hazards: a mapping keeps showing its original frame, and accessing a hole faults.
  */
 #include <errno.h>
 #include <poll.h>
@@ -35,10 +35,10 @@ struct fake {
     uint64_t passages[CALLS];
     int fault_call, fault_errno, fault_late; /* late: the work is done, then it fails */
     uint64_t fault_at, fault_passages;
-    int tell, wait;      /* fds: suspend writes to the one and waits for the other; -1: it does not */
+    int notify, wait;      /* fds: suspend writes to the one and waits for the other; -1: it does not */
     bool lies;           /* types() answers about another pfn */
-    bool overwrites;     /* the guest writes to all of its memory as soon as it runs on */
-    int64_t swap_after_types, hole_after_types; /* pfns, -1: none; the guest runs on between two calls */
+    bool overwrites;     /* the guest overwrites all of its memory when it resumes */
+    int64_t swap_after_types, hole_after_types; /* pfns, -1: none; changed right after types() */
     char journal[JOURNAL];
     size_t noted;
 };
@@ -52,7 +52,7 @@ static void note(struct fake *f, char what)
         f->journal[f->noted++] = what;
 }
 
-/* To be asked once before the work (late = 0) and once after it (late = 1). */
+/* Call once before the work (late = 0) and once after it (late = 1). */
 static int fault(struct fake *f, enum call call, int late)
 {
     if (late == 0)
@@ -71,10 +71,10 @@ static int suspend(void *domain, int64_t timeout_ns)
     note(f, 'S');
     if (rc || timeout_ns <= 0)
         return rc ? rc : -ETIMEDOUT;
-    if (f->tell >= 0) {
+    if (f->notify >= 0) {
         struct pollfd answer = {f->wait, POLLIN, 0};
 
-        if (write(f->tell, "S", 1) != 1 || poll(&answer, 1, (int)(timeout_ns / 1000000)) != 1)
+        if (write(f->notify, "S", 1) != 1 || poll(&answer, 1, (int)(timeout_ns / 1000000)) != 1)
             return -ETIMEDOUT;
     }
     f->suspended = true;
@@ -105,7 +105,7 @@ static int harvest(void *domain, struct ck_bitmap *bitmap, int mode)
         return rc;
     if (bitmap->nr_bits != f->nr_pfns || (mode == CK_HARVEST_FINAL) != f->suspended)
         return -EINVAL;
-    rc = fault(f, HARVEST, 1); /* late here: the log is cleared and lost, as the port allows */
+    rc = fault(f, HARVEST, 1); /* a late failure clears and loses the log, as the interface allows */
     if (!rc && mode == CK_HARVEST_FINAL)
         ck_bitmap_take(bitmap, f->held, false);
     if (!rc)
@@ -291,7 +291,7 @@ struct fake *fake_new(uint64_t nr_pfns)
     f->next_frame = (uint32_t)nr_pfns;
     f->context_length = 48;
     f->map_limit = UINT64_MAX;
-    f->fault_call = f->tell = f->wait = -1;
+    f->fault_call = f->notify = f->wait = -1;
     f->swap_after_types = f->hole_after_types = -1;
     return f;
 }
@@ -308,7 +308,7 @@ void fake_free(struct fake *f)
     free(f);
 }
 
-/* From the `at`-th passage of `call` on, from now, fail with `error` (negative errno) for `passages` times. */
+/* Fail with `error` (negative errno) for `passages` calls, starting with the `at`-th call from now. */
 void fake_fail(struct fake *f, int call, uint64_t at, int error, int late, uint64_t passages)
 {
     f->fault_call = call;
@@ -328,9 +328,9 @@ void fake_dirty(struct fake *f, uint64_t pfn) { set(f->log, pfn); }
 int fake_is_dirty(struct fake *f, uint64_t pfn) { return get(f->log, pfn); }
 void fake_hold(struct fake *f, uint64_t pfn) { set(f->held, pfn); }
 void fake_set_type(struct fake *f, uint64_t pfn, uint8_t type) { f->type[pfn] = type; }
-void fake_meet(struct fake *f, int tell, int wait)
+void fake_meet(struct fake *f, int notify, int wait)
 {
-    f->tell = tell;
+    f->notify = notify;
     f->wait = wait;
 }
 void fake_lie(struct fake *f) { f->lies = true; }

@@ -1,6 +1,4 @@
-"""A hypervisor for the tests of the native hot path (hypervisor.c), its guest, and plain
-oracles of what is staged.
-"""
+"""A fake hypervisor (hypervisor.c) for the tests of the hot path, its guest, and reference encoders of staged data."""
 
 from __future__ import annotations
 
@@ -63,7 +61,7 @@ class Guest:
         self.arena = Arena(self.capacity, self.nr_pfns, 4096, self.audit_pages)
 
     def write(self, pfn: int, data: bytes) -> None:
-        """The guest stores `data` at the start of a page, then the hypervisor notes it."""
+        """Store `data` at the start of a page, and mark the page dirty."""
         self.ffi.memmove(self.lib.fake_page(self.handle, pfn), data, len(data))
         self.lib.fake_dirty(self.handle, pfn)
 
@@ -112,7 +110,7 @@ def text(pfn: int, version: int = 0) -> bytes:
 
 
 def page_data(pages: dict[int, bytes], types: dict[int, int] | None = None) -> bytes:
-    """A PAGE_DATA record, written the plain way: the oracle of the staged one."""
+    """Return a PAGE_DATA record, as the reference for the staged one."""
     types = types or {}
     words = [types.get(pfn, 0) << 60 | pfn for pfn in pages]
     body = struct.pack(f"<II{len(words)}Q", len(words), 0, *words) + b"".join(pages.values())

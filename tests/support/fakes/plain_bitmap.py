@@ -1,4 +1,4 @@
-"""A bitmap of the port (csrc/bitmap.h), as the native pause hands it to an adapter: for tests that call the table."""
+"""A `struct ck_bitmap` (csrc/bitmap.h), for tests that call a backend's table directly."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.embedded import inputlog
-from checkpointd.hypervisor.embedded.kv import Load, SilenceError, UdpTransport
+from checkpointd.hypervisor.embedded.kv import KvLoad, KvTimeoutError, UdpTransport
 from checkpointd.hypervisor.embedded.lib import lib
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class RecordingTransport:
 
     def send(self, data: bytes) -> None:
         if self._disconnected:
-            raise SilenceError("disconnected")
+            raise KvTimeoutError("disconnected")
         self._udp.send(data)
 
     def receive(self, timeout: float) -> bytes | None:
@@ -77,7 +77,7 @@ class Clients:
         """`disk`: the clients also save keys to the guest's disk."""
         self._transports = [RecordingTransport(address) for _ in range(number)]
         self._loads = [
-            Load(transport, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk)
+            KvLoad(transport, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk)
             for n, transport in enumerate(self._transports)
         ]
         self._running = False

@@ -149,7 +149,7 @@ class EmbeddedRig:
         os.kill(info.host.pid, signal.SIGCONT)
 
     def wait_running(self, info: DomainInfo) -> None:
-        wait_step(info, toolstack.look(info).step + 100)
+        wait_step(info, toolstack.query(info).step + 100)
 
     def ask(self, info: DomainInfo, request: str) -> str:
         """Send a request to a guest that runs `kv`, and return the reply."""

@@ -1,7 +1,7 @@
 """The native half of an engine with an image of the guest's memory, and that memory as Xen itself shows it. Tests in
 dom0 compare the two, page by page.
 
-What is true is read past the adapter: types and mappings made afresh, straight through Xen's libraries.
+The reference bypasses the backend: it queries types and maps pages directly through Xen's libraries.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from checkpointd.native import TOO_MANY, Arena, Bitmap, CaptureResult, DigestKey
 
 PAGE: Final = 4096
 MIB: Final = 1 << 20
-# s; a Linux that cannot bring its tasks to rest within 20 s, as while it balloons on a slow host, forgets that it was
-# to suspend, and is asked again.
+# s; Linux abandons a suspend if it cannot freeze its tasks within 20 s, for example while ballooning on a slow host.
+# The request is then repeated.
 FREEZE: Final = 30.0
-LIMIT: Final = 300.0  # s for whatever the guest does; an emulated host may stand still for seconds
-ARENA: Final = 144 * MIB // PAGE  # pages; half of it takes what changes between two looks
+LIMIT: Final = 300.0  # s for any action of the guest; an emulated host may stall for seconds
+ARENA: Final = 144 * MIB // PAGE  # pages; half of it holds the pages dirtied between two iterations
 _MAP_NORESERVE: Final = 0x4000  # asm-generic/mman.h; Python names it from 3.12 on
 
 
 class Engine:
     """The native half of an engine, and an image of the guest's memory."""
 
-    def __init__(self, domid: int, *, deaf: bool = False) -> None:
+    def __init__(self, domid: int, *, ignore_changes: bool = False) -> None:
         self.domid = domid
         out, server = ffi.new("struct xen_domain **"), ffi.new("uint16_t *")
         check(lib.xen_domain_new(open_libs(), domid, 1 << 36, EMULATORS, out), "attach")
         self.domain = out[0]
         self.memory: mmap.mmap | None = None
         try:
-            check(lib.xen_p2m_init(self.domain, deaf, server), "ioreq server")
+            check(lib.xen_p2m_init(self.domain, ignore_changes, server), "ioreq server")
             self.server = int(server[0])
             check(lib.xen_p2m_watch(self.domain), "enable")
             check(lib.xen_log_start(self.domain), "log-dirty")
@@ -88,7 +88,7 @@ class Engine:
             assert time.monotonic() < end, outcome
 
     def epoch(self, *, stay: bool = False) -> None:
-        """Live rounds until what is left fits, and the pause. With `stay` the guest is left suspended."""
+        """Run pre-copy iterations until the rest fits, then the pause. `stay` leaves the guest suspended."""
         while self.pause(stay=stay).status == TOO_MANY:
             while self.precopy().remaining > self.arena.capacity // 2:
                 pass
@@ -114,7 +114,7 @@ class Engine:
 
 
 class Truth:
-    """The guest's memory as Xen shows it now, by libraries of this class's own."""
+    """The guest's current memory, read through separately opened Xen libraries."""
 
     def __init__(self, domid: int) -> None:
         self._ctrl = ctypes.CDLL(f"libxenctrl.so.{versions.running()}", use_errno=True)
@@ -136,7 +136,7 @@ class Truth:
         return found
 
     def wrong(self, engine: Engine) -> list[int]:
-        """pfns whose memory is not what the image has."""
+        """Return the pfns whose memory differs from the image."""
         present = self.present(engine.nr_pfns)
         assert engine.memory is not None
         wrong = [pfn for pfn in present if pfn not in engine.populated]

@@ -1,4 +1,4 @@
-"""The two sides of an embedded guest's life: its namespaces, its whole state, its clients."""
+"""Helpers for embedded guests: namespaces, snapshots of a guest's state, and clients."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class Image:
-    """A guest's whole state, read through the port while it stood still."""
+    """A guest's complete state, read through the native table while it was suspended."""
 
     memory: bytes
     populated: bytes
@@ -75,7 +75,7 @@ def capture(domain: Domain, *, resume: bool = True) -> Image:
 
 
 class Side:
-    """A namespace with guests in it, all gone when it is closed."""
+    """A namespace whose guests are killed when it is closed."""
 
     def __init__(self, run_dir: Path, namespace: str) -> None:
         self.hypervisor = EmbeddedHypervisor(namespace, run_dir)
@@ -100,4 +100,4 @@ class Side:
 
 def client_of(info: DomainInfo, transports: list[UdpTransport], name: str = "c") -> KvClient:
     transports.append(UdpTransport(str(info.config["address"])))
-    return KvClient(transports[-1], name, patience=PATIENCE)
+    return KvClient(transports[-1], name, timeout=PATIENCE)

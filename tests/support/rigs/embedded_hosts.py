@@ -105,13 +105,13 @@ class Host(Rig):
     def write(self, value: str) -> None:
         """Have the guest store a value and flush it to its disk."""
         with closing(UdpTransport(self.address)) as transport:
-            client = KvClient(transport, f"client{next(_clients)}", patience=PATIENCE)
+            client = KvClient(transport, f"client{next(_clients)}", timeout=PATIENCE)
             client.set("key", value)
             client.save("key")
 
     def read(self) -> str:
         with closing(UdpTransport(self.address)) as transport:
-            return KvClient(transport, f"client{next(_clients)}", patience=PATIENCE).get("key").value
+            return KvClient(transport, f"client{next(_clients)}", timeout=PATIENCE).get("key").value
 
     def send_command(self, verb: str) -> None:
         """Send the guest `poweroff` or `reboot`."""

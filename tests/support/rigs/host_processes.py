@@ -1,4 +1,4 @@
-"""Hosts of embedded guests as processes: their ports, their steps, their stops and ends."""
+"""Helpers for the host processes of embedded guests: ports, and waiting for a step, a stop or an exit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from checkpointd.demo.rig import Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 
-PATIENCE = 20.0  # s; generous, and only ever waited out by a failing test
+PATIENCE = 20.0  # s; generous, and only reached by a failing test
 SECOND = 1_000_000_000  # ns
 
 
@@ -38,10 +38,10 @@ def wait_exit(pid: int, kill: int | None = None) -> None:
 
 
 def wait_step(info: DomainInfo, step: int) -> None:
-    """Wait until the guest has come to this step. Each look is a round trip to its host."""
+    """Wait until the guest has reached this step. Each poll is a round trip to its host."""
     deadline = time.monotonic() + PATIENCE
-    while toolstack.look(info).step < step:
-        assert time.monotonic() < deadline, f"the guest does not come to step {step}"
+    while toolstack.query(info).step < step:
+        assert time.monotonic() < deadline, f"the guest did not reach step {step}"
 
 
 def stop_host(info: DomainInfo) -> None:

@@ -13,7 +13,7 @@ from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport
-from checkpointd.hypervisor.embedded.replay import moment, replay
+from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.util.errors import OwnershipError
@@ -137,8 +137,8 @@ class Installation:
             (namespace, info) for namespace in ("primary", "secondary") for info in self.hypervisor(namespace).domains()
         ]
 
-    def guest_view(self, namespace: str = "primary") -> toolstack.GuestView:
-        return toolstack.look(self.hypervisor(namespace).domains()[0])
+    def guest_view(self, namespace: str = "primary") -> toolstack.EmbeddedGuestState:
+        return toolstack.query(self.hypervisor(namespace).domains()[0])
 
     def secondary_status(self) -> dict[str, Any]:
         """Return the domain's entry in the secondary's status, or {} if there is none."""
@@ -182,7 +182,7 @@ class Installation:
             store = DiskStore(first, {DISK: second}, undo_file, untouched=True)  # replays the journal
             if store.state is DiskState.INCONSISTENT and not store.roll_back():
                 return [f"the secondary's disk cannot be rolled back: {store.undo_lost}"]
-        step = moment(self.logs()[:1], volume)
+        step = disk_step(self.logs()[:1], volume)
         with replay(self.logs()[:1], step) as memory:
             violations = memory.diff_disk(volume)
         return [f"the secondary's disk is at step {step}, but blocks {violations} differ"] if violations else []

@@ -3,8 +3,8 @@
     guest  eth0 ─── vif1.0 ┐ dom0 ┌ uplink ─── eth0  client
                            └ br0 ─┘
 
-Each namespace lives as long as this process has it open, so nothing is left behind, however a test ends. Names of
-interfaces are those of their namespace, and several tests can run at once.
+Each namespace exists only while this process has it open, so a test leaves nothing behind. Interface names are local to
+their namespace, so tests can run concurrently.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def frame(text: bytes, vlan: int | None = None) -> bytes:
 
 
 def next_text(packets: socket.socket) -> bytes:
-    """Return the text of the next such frame, and pass over all others."""
+    """Return the text of the next frame from frame(), skipping all others."""
     while True:
         received = packets.recv(70_000)
         if received[12:14] == KIND:
@@ -81,8 +81,8 @@ class Host(Closing):
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Have this thread, and the threads and processes that it starts, in the namespace for a `with` block. Sockets
-        and processes that are made there stay there.
+        """Run this thread, and the threads and processes that it starts, in the namespace for a `with` block. Sockets
+        and processes created there stay there.
         """
         outside = os.open(THIS_NAMESPACE, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -117,18 +117,18 @@ class Host(Closing):
         own.
         """
         packets = self.socket_of(socket.AF_PACKET, socket.SOCK_RAW, 0)
-        # Bound with its protocol, so that no frame of another interface comes in before.
+        # Set the protocol when binding, so that no frame of another interface is received first.
         with self.entered():
             packets.bind((interface, ETH_P_ALL))
         return packets
 
-    def silence(self) -> None:
-        """Have the kernel here send nothing by itself, as it does with IPv6."""
+    def disable_ipv6(self) -> None:
+        """Disable IPv6, so that the kernel sends no frames by itself."""
         with self.entered():
             Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1", encoding="ascii")
 
     def close(self) -> None:
-        """Leave the namespace. It goes, with its interfaces, once no process and no socket is in it. Idempotent."""
+        """Close the namespace. It is destroyed when no process or socket uses it. Idempotent."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
@@ -146,7 +146,7 @@ class Network(Closing):
             self.plug(self.client, "uplink", "eth0", CLIENT_MAC)
             for host, four, six in ((self.guest, GUEST, GUEST6), (self.client, CLIENT, CLIENT6)):
                 host.ip(f"address add {four}/24 dev eth0")
-                host.ip(f"address add {six}/64 dev eth0 nodad")  # usable at once
+                host.ip(f"address add {six}/64 dev eth0 nodad")  # usable immediately
             self._stack = stack.pop_all()
 
     def plug(self, host: Host, here: str, there: str, mac: str, *, bridged: bool = True) -> None:
@@ -162,10 +162,8 @@ class Network(Closing):
 
 
 @functools.cache
-def lacking() -> str:
-    """Say what this machine lacks for such networks; "": nothing. Asks the kernel by tc, and not by the code that is
-    tested with them.
-    """
+def skip_reason() -> str | None:
+    """Return why this machine cannot run such networks, or None. Uses tc instead of the code under test."""
     if shutil.which("ip") is None or shutil.which("tc") is None:
         return "needs ip and tc (Debian: iproute2)"
     try:
@@ -180,12 +178,12 @@ def lacking() -> str:
         return "needs root, for network namespaces"
     except subprocess.CalledProcessError as error:
         return f"needs a kernel that can do this: {' '.join(error.cmd)}"
-    return "" if Path("/dev/net/tun").exists() else "needs /dev/net/tun"
+    return None if Path("/dev/net/tun").exists() else "needs /dev/net/tun"
 
 
 def network() -> Network:
     """Return a network of three hosts, or skip the test if this machine cannot have one."""
-    if why := lacking():
+    if why := skip_reason():
         pytest.skip(why)
     return Network()
 

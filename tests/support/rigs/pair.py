@@ -31,7 +31,7 @@ from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
-from checkpointd.hypervisor.embedded.records import Context
+from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.primary import machine as protection
 from checkpointd.primary.machine.exit_status import ExitStatus
@@ -83,7 +83,7 @@ class Guest:
 
     @property
     def step(self) -> int:
-        return toolstack.look(self.info).step
+        return toolstack.query(self.info).step
 
     @property
     def address(self) -> str:
@@ -102,7 +102,7 @@ class Guest:
         return transport
 
     def client(self, name: str) -> KvClient:
-        return KvClient(self.transport(), name, patience=LIMIT)
+        return KvClient(self.transport(), name, timeout=LIMIT)
 
     def consume(self, datagram: str) -> None:
         """Send a datagram, and wait until the guest has processed it. Its reply may still be buffered."""
@@ -317,7 +317,7 @@ class Standby:
                 driver._worker.disks.sync()
                 shutil.copy(self.volume(guest), volume)
             snapshot.devices = replica.devices
-            return snapshot, Context.parse(replica.context).step
+            return snapshot, GuestContext.parse(replica.context).step
 
         # On the replica's thread, and therefore between two commits.
         snapshot, step = driver._replica_jobs._thread.submit(copy).result(LIMIT)

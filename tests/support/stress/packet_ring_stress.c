@@ -1,6 +1,6 @@
 /*
- * The ring of held frames under three threads, for a sanitizer: a guest that sends, an engine that closes and releases,
- * and the network. Ends with 0 if each frame left in order, whole, and not before its release.
+ * Stresses the packet ring with three threads, for a sanitizer: a guest that sends, an engine that closes and releases
+ * epochs, and the network. Exits with 0 if each frame is transmitted in order, intact, and only after its release.
  */
 #include <pthread.h>
 #include <sched.h>
@@ -15,11 +15,11 @@
 
 #define FRAMES 100000u
 #define MOST 2000u          /* bytes */
-#define LIMIT (20u * MOST)  /* bytes: the ring is full at times, and wraps all the time */
+#define LIMIT (20u * MOST)  /* bytes: the ring sometimes fills, and wraps constantly */
 
 struct sent {
     uint64_t number;
-    uint64_t epoch;     /* that was open just before */
+    uint64_t epoch;     /* the open epoch just before the frame was sent */
 };
 
 static struct ck_packet_ring_state state;
@@ -51,7 +51,7 @@ static void *engine(void *argument)
         uint64_t closed = ck_packet_ring_close_epoch(&state);
 
         STORE(open_epoch, closed + 1);
-        if (i % 3 == 0) {   /* acks come in bunches */
+        if (i % 3 == 0) {   /* acks arrive in batches */
             STORE(acked, closed);
             ck_packet_ring_release(&state, closed);
             ck_packet_ring_wake(ring);
@@ -85,7 +85,7 @@ static int network(void)
             return wrong("left early", sent);
         for (uint32_t i = 0; i < frame->bytes - sizeof *sent; i++)
             if (rest[i] != (uint8_t)number)
-                return wrong("not whole", sent);
+                return wrong("corrupt", sent);
         ck_packet_ring_pop(ring, true);
         number++;
     }
@@ -108,7 +108,7 @@ int main(void)
     STORE(ended, 1);
     pthread_join(threads[0], NULL);
     pthread_join(threads[1], NULL);
-    printf("%lu epochs, %lu frames found no room\n", state.open_epoch - 1, state.dropped_frames);
+    printf("%lu epochs, %lu frames dropped\n", state.open_epoch - 1, state.dropped_frames);
     ck_packet_ring_free(ring);
     return 0;
 }

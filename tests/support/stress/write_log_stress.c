@@ -1,15 +1,12 @@
 /*
- * Tries the recorder of disk writes with a guest, a process that records, and an engine. The process is killed and
- * stopped at any instruction.
+ * Stresses the write log with a guest, a writer process and an engine. The writer is killed and stopped at random
+ * instructions. This file includes write_log.c.
  *
- *     recorder_sides SEED CUTS
+ *     write_log_stress SEED CUTS
  *
- * It is compiled with write_log.c in it.
- *
- * The threads of the guest write to disks, and note what they know to be written. At each cut they stand still, and the
- * engine ends an epoch. The engine makes disks of its own from the records. They must have what the threads know, and
- * beside that only what they have asked for and had no answer to. Ends with 0 if that is so at each cut, otherwise with 1
- * and a line about the first block that is wrong.
+ * The guest's threads write to disks and track their completed writes. At each cut they pause, and the engine closes an
+ * epoch and applies the records to replica disks. The replicas must have all completed writes, and otherwise only
+ * writes in flight. Exits with 0 if that holds at each cut; otherwise prints the first wrong block and exits with 1.
  */
 #include "strict.h"
 
@@ -28,7 +25,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* Stands in for memcpy() in the recorder: often in the midst of a copy, others go on. */
+/* Replaces memcpy() in the write log, and often sleeps halfway so that other threads run. */
 static void *slow_copy(void *to, const void *from, size_t bytes)
 {
     const struct timespec nap = { 0, 20000 };   /* 20 us */
@@ -53,18 +50,18 @@ static void *slow_copy(void *to, const void *from, size_t bytes)
 #define DISK_BYTES (5u << 20)
 #define RING_BYTES (4u * CK_WRITE_MAX)
 #define THREADS 6u
-#define BLOCKS 24u                  /* of each thread, around the border of two regions */
+#define BLOCKS 24u                  /* per thread, across the boundary of two regions */
 #define MOST 12u                    /* blocks of one write */
 #define MOST_WRITES 8u              /* of one thread between two cuts */
 #define RUNS 64u
-#define PATIENCE_NS 20000000        /* 20 ms: long beside an epoch of this test, short beside lazy() */
+#define FULL_TIMEOUT_NS 20000000        /* 20 ms: longer than an epoch of this test, shorter than `lazy` */
 #define TIMEOUT_NS 1000000          /* 1 ms, for a writer that is stopped */
 
-/* One thread of the guest. Each block that it writes has the number of the write in all its words; 0: zeros. */
+/* One thread of the guest. Every word of a block that it writes holds the number of the write; 0: zeros. */
 struct thread {
     uint32_t asked;                 /* set by the thread, cleared by the writer's answer */
     uint32_t waits;                 /* the thread has not seen the answer */
-    uint32_t left;                  /* writes until the next cut: few, so that a lost one is not soon written over */
+    uint32_t left;                  /* writes until the next cut: few, so that a lost one is not overwritten soon */
     uint32_t first, count;          /* blocks of its last write */
     uint64_t number;
     uint64_t known[BLOCKS];
@@ -74,7 +71,7 @@ static struct shared {
     struct thread threads[THREADS];
     uint32_t stop, standing;        /* how the engine pauses the guest */
     uint64_t since;                 /* the engine wants a copy of all regions written after this epoch */
-    uint32_t asked, copied;         /* how often it has wanted one · the last of them that is recorded */
+    uint32_t asked, copied;         /* the number of copies requested, and of the last one logged */
     uint8_t volumes[DISKS][DISK_BYTES];
 } *shared;
 static uint8_t replica[DISKS][DISK_BYTES];
@@ -117,7 +114,7 @@ static void *guest(void *argument)
         } else if (!LOAD(thread->left)) {
             sched_yield();
         } else {
-            bool again = rand_r(&seed) % 4;     /* mostly the same blocks: records are written over */
+            bool again = rand_r(&seed) % 4;     /* mostly the same blocks, so that records are overwritten */
             bool zeros = rand_r(&seed) % 16 == 0;
 
             if (!again) {
@@ -140,9 +137,9 @@ static void *guest(void *argument)
 
 /* ---- the writer ---- */
 
-static void copy(struct ck_write_log *recorder)
+static void copy(struct ck_write_log *wlog)
 {
-    const uint64_t *regions = ck_write_log_regions(recorder);
+    const uint64_t *regions = ck_write_log_regions(wlog);
     uint32_t asked = LOAD(shared->asked), each = DISK_BYTES / CK_REGION_BYTES;
     uint64_t since = LOAD(shared->since);
 
@@ -150,16 +147,16 @@ static void copy(struct ck_write_log *recorder)
         return;
     for (uint32_t i = 0; i < DISKS * each; i++)
         if (regions[i] > since)
-            ck_write_log_put(recorder, i / each, i % each * CK_REGION_BYTES, CK_REGION_BYTES,
-                            shared->volumes[i / each] + i % each * CK_REGION_BYTES, PATIENCE_NS);
+            ck_write_log_put(wlog, i / each, i % each * CK_REGION_BYTES, CK_REGION_BYTES,
+                            shared->volumes[i / each] + i % each * CK_REGION_BYTES, FULL_TIMEOUT_NS);
     STORE(shared->copied, asked);
 }
 
-static void serve(struct ck_write_log *recorder)
+static void serve(struct ck_write_log *wlog)
 {
     static uint8_t data[MOST * BLOCK];
 
-    ck_write_log_replace_writer(recorder);
+    ck_write_log_replace_writer(wlog);
     for (;;) {
         for (uint32_t i = 0; i < THREADS; i++) {
             struct thread *thread = &shared->threads[i];
@@ -168,24 +165,24 @@ static void serve(struct ck_write_log *recorder)
                 continue;
             uint64_t bytes = thread->count * BLOCK;
             fill(data, thread->number, bytes);
-#ifdef ANSWER_FIRST                 /* a planted mistake */
+#ifdef ANSWER_FIRST                 /* a planted bug */
             STORE(thread->asked, 0);
 #endif
-            ck_write_log_put(recorder, i % DISKS, offset_of(i) + thread->first * BLOCK, bytes,
-                            thread->number ? data : NULL, PATIENCE_NS);
+            ck_write_log_put(wlog, i % DISKS, offset_of(i) + thread->first * BLOCK, bytes,
+                            thread->number ? data : NULL, FULL_TIMEOUT_NS);
             STORE(thread->asked, 0);
         }
-        copy(recorder);
+        copy(wlog);
     }
 }
 
-static pid_t start(struct ck_write_log *recorder)
+static pid_t start(struct ck_write_log *wlog)
 {
     pid_t pid = fork();
 
     if (pid == 0) {
-        prctl(PR_SET_PDEATHSIG, SIGKILL); /* else it would outlive a test that is broken off */
-        serve(recorder);
+        prctl(PR_SET_PDEATHSIG, SIGKILL); /* so that it does not outlive an interrupted test */
+        serve(wlog);
     }
     return pid;
 }
@@ -204,12 +201,12 @@ static void apply(const struct ck_run *run)
             memcpy(replica[write->disk] + write->offset, write + 1, data);
         else
             memset(replica[write->disk] + write->offset, 0, write->bytes);
-        at += sizeof *write + data;             /* all of our data are multiples of a record's head */
+        at += sizeof *write + data;             /* all data here is a multiple of the header size */
     }
 }
 
 /* Take all records up to an epoch. False: some are lost. */
-static bool ship(struct ck_write_log *engine, uint64_t closed, pid_t writer)
+static bool take_records(struct ck_write_log *engine, uint64_t closed, pid_t writer)
 {
     struct ck_run runs[RUNS];
     int64_t n;
@@ -249,12 +246,12 @@ static bool right(const struct thread *threads, uint64_t cut)
 int main(int argc, char **argv)
 {
     const uint64_t sizes[DISKS] = { DISK_BYTES, DISK_BYTES };
-    const struct timespec lazy = { 0, 2 * PATIENCE_NS };
+    const struct timespec lazy = { 0, 2 * FULL_TIMEOUT_NS };
     unsigned seed = argc > 2 ? (unsigned)atoi(argv[1]) : 1, kills = 0, stops = 0, losses = 0, compared = 0;
     unsigned cuts = argc > 2 ? (unsigned)atoi(argv[2]) : 1000;
     struct ck_write_log *writer, *engine;
     struct thread then[THREADS];
-    uint64_t closed, whole = 0;     /* the last epoch that the replica has, since when regions are copied */
+    uint64_t closed, complete = 0;     /* the replica's last complete epoch; later regions are copied */
     int fd = memfd_create("recorder", 0);
 
     shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
@@ -291,13 +288,13 @@ int main(int argc, char **argv)
         if (begin) {
             while (ck_write_log_start(engine, TIMEOUT_NS) != 0)
                 kill(pid, SIGCONT);
-            STORE(shared->since, whole);
+            STORE(shared->since, complete);
             ADD(shared->asked, 1);
             begin = false;
         }
-        if (rand_r(&seed) % 4) {    /* part of the epoch goes ahead, and the guest writes meanwhile */
+        if (rand_r(&seed) % 4) {    /* send part of the epoch early, while the guest writes */
             output->close(output->self, &closed);
-            begin = !ship(engine, closed, pid);
+            begin = !take_records(engine, closed, pid);
         }
         while (LOAD(shared->standing))
             sched_yield();
@@ -308,7 +305,7 @@ int main(int argc, char **argv)
         output->close(output->self, &closed);
         STORE(shared->stop, 0);
 
-        begin = begin || !ship(engine, closed, pid);
+        begin = begin || !take_records(engine, closed, pid);
         losses += begin;
         if (stopped)
             kill(pid, SIGCONT);
@@ -318,7 +315,7 @@ int main(int argc, char **argv)
             kill(pid, SIGKILL);
             return 1;
         }
-        whole = closed;
+        complete = closed;
         compared++;
     }
     kill(pid, SIGKILL);

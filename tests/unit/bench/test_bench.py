@@ -28,7 +28,7 @@ from tests.bench.__main__ import main as developer_bench
 from tests.bench.embedded_guest import DOMID, BenchGuest
 from tests.bench.null_domain import NullDomain
 from tests.support.rigs import device_model
-from tests.support.rigs.network import lacking
+from tests.support.rigs.network import skip_reason
 
 PAGE = 4096
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -103,7 +103,7 @@ def test_plain_copies_copy_the_requested_pages() -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    if name == "network" and (why := lacking()):
+    if name == "network" and (why := skip_reason()):
         pytest.skip(why)
     if name == "emulator" and (why := device_model.missing()):
         pytest.skip(why)

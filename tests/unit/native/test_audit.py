@@ -1,4 +1,4 @@
-"""The audit: clean pages in turn, with their digests (invariant 10)."""
+"""The audit takes digests of clean pages, round-robin (invariant 10)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def audited(arena: Arena) -> dict[int, bytes]:
     return dict(struct.iter_unpack("<Q16s", arena.audit))
 
 
-def test_the_audit_takes_clean_pages_in_turn(make_guest: Callable[..., Guest]) -> None:
+def test_audit_samples_clean_pages_round_robin(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(audit_pages=4)
     pages = [0, 63, 64, 200, 600, 601, 1200, NR_PFNS - 1]
     for pfn in pages:
@@ -34,15 +34,13 @@ def test_the_audit_takes_clean_pages_in_turn(make_guest: Callable[..., Guest]) -
         assert len(found) == outcome.audited == 4
         assert all(digest == KEY.digest(text(pfn)) for pfn, digest in found.items())
         seen += found
-    clean = [pfn for pfn in pages if pfn != 64]  # the gone page is not audited, nor the dirty one
+    clean = [pfn for pfn in pages if pfn != 64]  # neither the unpopulated page nor the dirty one is audited
     assert seen == (clean * 3)[:16]
 
 
 @pytest.mark.parametrize("first", [0, 1, BLOCK - 1, BLOCK, 2 * BLOCK + 7, BLOCKS - 1])
-def test_the_audit_passes_over_blocks_of_holes_and_over_nothing_else(
-    make_guest: Callable[..., Guest], first: int
-) -> None:
-    """Wherever it begins: clean pages at both ends of blocks, and a block and more without any."""
+def test_audit_skips_only_empty_blocks(make_guest: Callable[..., Guest], first: int) -> None:
+    """From any cursor, with clean pages at both ends of blocks, and more than a block without any."""
     guest = make_guest(nr_pfns=BLOCKS, audit_pages=3)
     pages = [0, 63, BLOCK - 1, 2 * BLOCK, 2 * BLOCK + 64, 3 * BLOCK - 1, 3 * BLOCK, BLOCKS - 1]
     for pfn in pages:
@@ -58,7 +56,7 @@ def test_the_audit_passes_over_blocks_of_holes_and_over_nothing_else(
     assert seen == (turn * 2)[:12]
 
 
-def test_dirt_of_every_block_is_harvested(make_guest: Callable[..., Guest]) -> None:
+def test_harvest_covers_every_block(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(nr_pfns=BLOCKS)
     pages = [5, BLOCK, 3 * BLOCK - 1, BLOCKS - 1]
     guest.pause()
@@ -74,7 +72,7 @@ def test_dirt_of_every_block_is_harvested(make_guest: Callable[..., Guest]) -> N
     assert set(guest.carried) == {2 * BLOCK, BLOCKS - 1}
 
 
-def test_the_audit_may_be_restricted(guest: Guest) -> None:
+def test_audit_with_bitmap_is_restricted_to_it(guest: Guest) -> None:
     for pfn in range(10):
         guest.write(pfn, text(pfn))
     guest.pause()
@@ -87,7 +85,7 @@ def test_the_audit_may_be_restricted(guest: Guest) -> None:
     assert list(audited(guest.arena)) == [8, 3]
 
 
-def test_the_audit_spends_nothing_on_pages_that_have_gone(make_guest: Callable[..., Guest]) -> None:
+def test_audit_budget_is_not_spent_on_unpopulated_pages(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(audit_pages=1)
     guest.write(5, text(5))
     guest.write(6, text(6))
@@ -99,7 +97,7 @@ def test_the_audit_spends_nothing_on_pages_that_have_gone(make_guest: Callable[.
     assert list(audited(guest.arena)) == [6]
 
 
-def test_the_audit_touches_nothing_that_went_unreported(guest: Guest) -> None:
+def test_audit_does_not_read_page_removed_without_report(guest: Guest) -> None:
     guest.write(5, text(5))
     guest.pause()
     guest.carried.clear()
@@ -107,12 +105,12 @@ def test_the_audit_touches_nothing_that_went_unreported(guest: Guest) -> None:
     thief = Mappings(guest.table, NR_PFNS, EXTENT * PAGE)
     assert thief.refresh() == 1
     thief.close()
-    guest.mappings.invalidate_all()  # mapped again it would be a hole
+    guest.mappings.invalidate_all()  # a new mapping would have a hole
     outcome = guest.pause()
     assert (outcome.status, outcome.audited) == (0, 0)
 
 
-def test_the_audit_finds_dirt_that_nobody_reported(guest: Guest) -> None:
+def test_audit_detects_write_missed_by_dirty_log(guest: Guest) -> None:
     guest.write(5, text(5))
     guest.pause()
     replica = staged(guest.arena)

@@ -1,4 +1,4 @@
-"""Threads that help with the copying of a pause: what is staged is the same, however many there are."""
+"""Copy threads: the staged content does not depend on their number."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ def copy_threads(request: pytest.FixtureRequest) -> Iterator[CopyThreads]:
     made.close()
 
 
-def test_what_is_staged_does_not_depend_on_who_helps(
+def test_arena_content_is_independent_of_thread_count(
     make_guest: Callable[..., Guest], copy_threads: CopyThreads
 ) -> None:
-    """Compared with a guest without helpers, the records are equal byte by byte, and so is every list. Little of the
-    guest is mapped at a time, so that extents go while pages of others wait to be copied.
+    """Records and lists are identical to those of a pause without copy threads. The mapping budget is small, so that
+    extents are evicted while pages of other extents wait to be copied.
     """
     alone, helped = (make_guest(budget=2, capacity=NR_PFNS) for _ in range(2))
     choose = random.Random(7)
@@ -57,7 +57,7 @@ def test_what_is_staged_does_not_depend_on_who_helps(
             guest.carried.clear()
 
 
-def test_they_help_where_much_is_dirty_and_sleep_otherwise(make_guest: Callable[..., Guest]) -> None:
+def test_threads_wake_only_for_large_dirty_sets(make_guest: Callable[..., Guest]) -> None:
     copy_threads = CopyThreads(2)
     guest = make_guest(capacity=NR_PFNS)
 
@@ -76,21 +76,21 @@ def test_they_help_where_much_is_dirty_and_sleep_otherwise(make_guest: Callable[
     assert worked() == before
 
     def all_have() -> bool:
-        pause(1000)  # one may come too late for a pause as short as these
+        pause(1000)  # a thread may wake too late for so short a pause
         return all(after > then for after, then in zip(worked(), before, strict=True))
 
-    until(all_have, "work of each")
+    until(all_have, "CPU time of each thread")
     pause(1000, fails=True)
     copy_threads.close()
     assert not _tasks()
 
 
-def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() -> None:
-    """If he were waited for, the guest would stand still for him in each pause."""
+def test_preempted_thread_causes_exponential_backoff() -> None:
+    """Waiting for that thread would extend the downtime of every pause."""
     copy_threads = CopyThreads(1)
     who: set[int] = set()
     came, gone = threading.Event(), threading.Event()
-    wanted = True  # by us: we take no second part before he has one
+    wanted = True  # the caller takes no second chunk before the worker has one
 
     @ffi.callback("ck_work")  # type: ignore[untyped-decorator]  # cffi's
     def work(context: object, first: int, end: int) -> None:
@@ -98,13 +98,13 @@ def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() ->
         if threading.current_thread() is not threading.main_thread():
             came.set()
             assert gone.wait(TIMEOUT)
-            time.sleep(0.1)  # a hundred times what is waited for; more is no less
+            time.sleep(0.1)  # a hundred times the tolerated wait
         elif wanted:
             assert came.wait(TIMEOUT)
             gone.set()
 
     def pause() -> int:
-        """How many took part."""
+        """Return the number of threads that took part."""
         who.clear()
         came.clear()
         gone.clear()
@@ -122,23 +122,23 @@ def test_one_who_is_kept_from_his_processor_is_done_without_for_some_pauses() ->
 
 
 def asleep() -> None:
-    """Wait until all helpers sleep. One that is awake looks for work in vain."""
+    """Wait until all copy threads sleep."""
     until(
         lambda: all((task / "stat").read_text().rpartition(")")[2].split()[0] == "S" for task in _tasks()),
-        "helpers that sleep",
+        "sleeping copy threads",
     )
 
 
 def worked() -> list[int]:
-    """ns that each has had of a processor."""
+    """Return the CPU time of each copy thread, in ns."""
     return [int((task / "schedstat").read_text().split()[0]) for task in _tasks()]
 
 
 def _tasks() -> list[Path]:
-    """The tasks of the helpers in this process."""
+    """Return the /proc directories of this process's copy threads."""
     found = []
     for task in sorted(Path("/proc/self/task").iterdir()):
-        with suppress(OSError):  # it ends just now
+        with suppress(OSError):  # the thread has just exited
             if (task / "comm").read_text().strip() == "pause-copy":
                 found.append(task)
     return found

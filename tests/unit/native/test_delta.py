@@ -1,4 +1,4 @@
-"""Pages as their changes, against a model that keeps whole pages; and bodies that nobody sane would send."""
+"""Delta encoding, against a model that stores full pages, and with malformed input."""
 
 from __future__ import annotations
 
@@ -32,26 +32,26 @@ NR_PFNS = 100
 HEAD = 16
 
 
-def room_for(sets: int) -> int:
-    """The bytes that a history of so many sets takes."""
+def cache_size(sets: int) -> int:
+    """Return the size in bytes of a page cache with this many sets."""
     return sets * library.lib.ck_page_cache_size(1)
 
 
 @pytest.fixture
-def history() -> Iterator[PageCache]:
-    history = PageCache(room_for(16))
-    yield history
-    history.close()
+def cache() -> Iterator[PageCache]:
+    cache = PageCache(cache_size(16))
+    yield cache
+    cache.close()
 
 
-def reduce(history: PageCache, sent: bytes) -> tuple[bytes, DeltaResult]:
+def encode(cache: PageCache, sent: bytes) -> tuple[bytes, DeltaResult]:
     out = bytearray(body_size(len(sent)))
-    result = history.encode(sent, out)
+    result = cache.encode(sent, out)
     return bytes(out[: result.body]), result
 
 
-class Held:
-    """The pages that a standby holds: an image, and perhaps an overlay."""
+class Base:
+    """The secondary's pages: an image and an optional overlay."""
 
     def __init__(self, pages: dict[int, bytes], over: dict[int, bytes] | None = None) -> None:
         self.image, self.populated = self._lay(pages)
@@ -83,36 +83,36 @@ def with_words(page: bytes, words: dict[int, int]) -> bytes:
     return bytes(changed)
 
 
-def test_a_page_sent_again_travels_as_its_changes(history: PageCache) -> None:
+def test_resent_page_is_encoded_as_delta(cache: PageCache) -> None:
     before = {pfn: noise(pfn) for pfn in (3, 4, 90)}
-    first, result = reduce(history, page_data(before))
+    first, result = encode(cache, page_data(before))
     assert (result.seen, result.changes, result.nbytes) == (3, 0, 3 * PAGE)
-    assert Held({}).decode_delta(first, len(page_data(before))) == page_data(before)
+    assert Base({}).decode_delta(first, len(page_data(before))) == page_data(before)
 
     words = {60 * n: n for n in range(8)}  # on eight lines
     after = {3: before[3], 4: with_words(before[4], words), 90: noise(1000)}
-    body, result = reduce(history, page_data(after))
+    body, result = encode(cache, page_data(after))
     assert (result.seen, result.changes) == (3, 2)
     assert result.nbytes == 8 + (8 + 8 * (1 + 8)) + PAGE
     assert len(body) == HEAD + 3 * 8 + 1 + result.nbytes
-    assert Held(before).decode_delta(body, len(page_data(after))) == page_data(after)
+    assert Base(before).decode_delta(body, len(page_data(after))) == page_data(after)
 
 
-def test_an_overlay_goes_before_the_image(history: PageCache) -> None:
+def test_decode_prefers_overlay_to_image(cache: PageCache) -> None:
     old, new = noise(1), with_words(noise(1), {5: 5})
     newest = {7: with_words(new, {6: 6})}
-    reduce(history, page_data({7: new}))
-    body, _ = reduce(history, page_data(newest))
-    assert Held({7: old}, {7: new}).decode_delta(body, len(page_data(newest))) == page_data(newest)
-    wrong = Held({7: new}, {7: old}).decode_delta(body, len(page_data(newest)))
-    assert wrong != page_data(newest)  # which the digest shows
+    encode(cache, page_data({7: new}))
+    body, _ = encode(cache, page_data(newest))
+    assert Base({7: old}, {7: new}).decode_delta(body, len(page_data(newest))) == page_data(newest)
+    wrong = Base({7: new}, {7: old}).decode_delta(body, len(page_data(newest)))
+    assert wrong != page_data(newest)  # the digest would detect this
 
 
 @given(data=st.data())
 @settings(deadline=None)
-def test_what_leaves_comes_back(data: st.DataObject) -> None:
-    """Rounds of pages, some of them forgotten in between, through a history that may be too small for them."""
-    history = PageCache(room_for(data.draw(st.sampled_from([1, 2, 16]))))
+def test_encode_decode_round_trips(data: st.DataObject) -> None:
+    """Several rounds, with invalidations between them, through a cache that may be too small."""
+    cache = PageCache(cache_size(data.draw(st.sampled_from([1, 2, 16]))))
     held: dict[int, bytes] = {}
     shared = data.draw(st.integers(0, 3))
     for step in range(data.draw(st.integers(1, 6))):
@@ -124,117 +124,117 @@ def test_what_leaves_comes_back(data: st.DataObject) -> None:
             new = noise(pfn * shared + step) if changes is None else None
             pages[pfn] = new or with_words(held.get(pfn, noise(pfn)), changes or {})
         sent = page_data(pages)
-        body, result = reduce(history, sent)
+        body, result = encode(cache, sent)
         assert result.seen == len(pages)
         assert len(body) == HEAD + 8 * len(pages) + (len(pages) + 7) // 8 + result.nbytes
-        assert Held(held).decode_delta(body, len(sent)) == sent
+        assert Base(held).decode_delta(body, len(sent)) == sent
         held |= pages
         gone = data.draw(st.sets(st.integers(0, NR_PFNS - 1), max_size=5))
-        history.invalidate(struct.pack(f"<{len(gone)}Q", *gone))
+        cache.invalidate(struct.pack(f"<{len(gone)}Q", *gone))
         for pfn in gone:
             held.pop(pfn, None)
-    history.close()
+    cache.close()
 
 
 @pytest.mark.parametrize("words", [0, 200, 224, 225, 226, 230, 512])
-def test_where_the_changes_are_no_shorter_the_page_travels(history: PageCache, words: int) -> None:
-    """The changes of a page may take 2048 bytes: 8 for the lines, one for each of them, 8 for each word."""
+def test_delta_above_limit_is_sent_as_full_page(cache: PageCache, words: int) -> None:
+    """A delta may take 2048 bytes: 8 for the line mask, 1 per changed line, and 8 per changed word."""
     before = noise(1)
     after = with_words(before, dict.fromkeys(range(words), 1))
-    reduce(history, page_data({1: before}))
-    body, result = reduce(history, page_data({1: after}))
+    encode(cache, page_data({1: before}))
+    body, result = encode(cache, page_data({1: after}))
     nbytes = 8 + -(-words // 8) + 8 * words
     assert result.changes == (nbytes <= 2048)
     assert result.nbytes == (nbytes if nbytes <= 2048 else PAGE)
-    assert Held({1: before}).decode_delta(body, len(page_data({1: after}))) == page_data({1: after})
-    # And the history went along, whichever way it was.
+    assert Base({1: before}).decode_delta(body, len(page_data({1: after}))) == page_data({1: after})
+    # The cache was updated in either case.
     again = {1: with_words(after, {7: 7})}
-    body, result = reduce(history, page_data(again))
+    body, result = encode(cache, page_data(again))
     assert result.changes == 1
-    assert Held({1: after}).decode_delta(body, len(page_data(again))) == page_data(again)
+    assert Base({1: after}).decode_delta(body, len(page_data(again))) == page_data(again)
 
 
-def test_what_is_forgotten_travels_whole(history: PageCache) -> None:
+def test_invalidated_page_is_sent_in_full(cache: PageCache) -> None:
     pages = {pfn: noise(pfn) for pfn in range(10)}
-    reduce(history, page_data(pages))
-    history.invalidate(struct.pack("<2Q", 3, 0xF << 60 | 4))  # a type beside the pfn
-    assert reduce(history, page_data(pages))[1].changes == 8
-    history.clear()
-    assert reduce(history, page_data(pages))[1].changes == 0
+    encode(cache, page_data(pages))
+    cache.invalidate(struct.pack("<2Q", 3, 0xF << 60 | 4))  # the second word has type bits
+    assert encode(cache, page_data(pages))[1].changes == 8
+    cache.clear()
+    assert encode(cache, page_data(pages))[1].changes == 0
 
 
-def test_a_sweep_does_not_drive_out_what_is_written_again_and_again() -> None:
-    history = PageCache(room_for(8))  # 64 pages
+def test_cache_keeps_hot_pages_during_scan() -> None:
+    cache = PageCache(cache_size(8))  # 64 pages
     hot, page = range(32), noise(0)
     for _ in range(2):
-        reduce(history, page_data(dict.fromkeys(hot, page)))
+        encode(cache, page_data(dict.fromkeys(hot, page)))
     for start in range(1000, 3000, 32):
-        assert reduce(history, page_data(dict.fromkeys(range(start, start + 32), page)))[1].changes == 0
-        assert reduce(history, page_data(dict.fromkeys(hot, page)))[1].changes == 32
-    history.close()
+        assert encode(cache, page_data(dict.fromkeys(range(start, start + 32), page)))[1].changes == 0
+        assert encode(cache, page_data(dict.fromkeys(hot, page)))[1].changes == 32
+    cache.close()
 
 
-def test_a_sample_tells_what_all_would_be() -> None:
-    history = PageCache(room_for(256))
+def test_sampling_estimates_hit_rate() -> None:
+    cache = PageCache(cache_size(256))
     pages = {pfn: noise(pfn) for pfn in range(1024)}
     parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
     for part in parts:
-        history.encode(part, every=16)
-    results = [history.encode(part, every=16) for part in parts]
+        cache.encode(part, every=16)
+    results = [cache.encode(part, every=16) for part in parts]
     seen = sum(result.seen for result in results)
     assert 48 <= seen <= 80
     assert sum(result.changes for result in results) == seen
-    # The others were forgotten: those of the sample alone are known.
-    assert sum(reduce(history, part)[1].changes for part in parts) == seen
-    history.close()
+    # The pages outside the sample were invalidated.
+    assert sum(encode(cache, part)[1].changes for part in parts) == seen
+    cache.close()
 
 
-def test_a_sample_tells_so_of_more_pages_than_there_is_room_for() -> None:
-    """Swept over in turn, four times as many: none is known when it comes again, in the sample as in all."""
+def test_sampling_with_working_set_larger_than_cache_reports_no_hits() -> None:
+    """A cyclic scan of four times the capacity has no hits, with or without sampling."""
     pages = {pfn: noise(pfn % 7) for pfn in range(1024)}
     parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
     for every in (1, 8):
-        history = PageCache(room_for(32))
-        results = [history.encode(part, every=every) for _ in range(4) for part in parts]
+        cache = PageCache(cache_size(32))
+        results = [cache.encode(part, every=every) for _ in range(4) for part in parts]
         assert sum(result.seen for result in results) > 0
         assert sum(result.changes for result in results) == 0
-        history.close()
+        cache.close()
 
 
-def test_a_sample_forgets_what_it_does_not_look_at(history: PageCache) -> None:
-    """If it remembered such a page, one that is sent beside the history would be taken for what it was before."""
+def test_sampling_invalidates_unsampled_pages(cache: PageCache) -> None:
+    """Otherwise a page that was sent without encoding would later be compared with a stale cached version."""
     before = {pfn: noise(pfn) for pfn in range(64)}
-    reduce(history, page_data(before))
+    encode(cache, page_data(before))
     between = {pfn: noise(500 + pfn) for pfn in range(64)}
-    history.encode(page_data(between), every=16)
-    body, _ = reduce(history, page_data(before))
-    assert Held(between).decode_delta(body, len(page_data(before))) == page_data(before)
+    cache.encode(page_data(between), every=16)
+    body, _ = encode(cache, page_data(before))
+    assert Base(between).decode_delta(body, len(page_data(before))) == page_data(before)
 
 
-def test_a_history_says_what_it_needs() -> None:
+def test_page_cache_rejects_invalid_sizes_and_use_after_close() -> None:
     with pytest.raises(ValueError, match="must be 32840 at least"):
         PageCache(32839)
-    history = PageCache(room_for(3))
-    assert history.capacity == 3 * WAYS
+    cache = PageCache(cache_size(3))
+    assert cache.capacity == 3 * WAYS
     with pytest.raises(ValueError, match="for the body of a record"):
-        history.encode(page_data({1: noise(1)}), bytearray(100))
+        cache.encode(page_data({1: noise(1)}), bytearray(100))
     with pytest.raises(ValueError, match="for the body of a record"):
-        history.encode(page_data({1: noise(1)}), bytearray(9000), every=2)
-    history.close()
-    history.close()
+        cache.encode(page_data({1: noise(1)}), bytearray(9000), every=2)
+    cache.close()
+    cache.close()
     with pytest.raises(ValueError, match="closed"):
-        history.clear()
+        cache.clear()
 
 
-# ---------------------------------------------------------------- bodies that nobody sane would send
+# ---------------------------------------------------------------- malformed input
 
 
-def test_what_is_wrong_with_a_body_is_said(history: PageCache) -> None:
+def test_decode_malformed_body_describes_defect(cache: PageCache) -> None:
     before = {pfn: noise(pfn) for pfn in (3, 4)}
-    reduce(history, page_data(before))
+    encode(cache, page_data(before))
     after = {3: with_words(before[3], {1: 1}), 4: noise(5)}
-    body, _ = reduce(history, page_data(after))
-    length, held = len(page_data(after)), Held(before)
+    body, _ = encode(cache, page_data(after))
+    length, held = len(page_data(after)), Base(before)
     assert held.decode_delta(body, length) == page_data(after)
     bits = HEAD + 16
 
@@ -255,17 +255,17 @@ def test_what_is_wrong_with_a_body_is_said(history: PageCache) -> None:
         "it does not hold as many": body[:-1],
         "its length": body + b"\0",
     }
-    for said, bad in cases.items():
+    for expected, bad in cases.items():
         found = held.decode_delta(bad, length)
-        assert isinstance(found, str), said
-        assert said in found
+        assert isinstance(found, str), expected
+        assert expected in found
     assert held.decode_delta(with_bytes(bits, b"\3"), length) != page_data(after)
     assert isinstance(held.decode_delta(body, length - PAGE), str)
 
 
 @contextmanager
 def guarded(raw: bytes) -> Iterator[memoryview]:
-    """Put the bytes right before memory that nobody may touch."""
+    """Place the bytes directly before a guard page."""
     pages = -(-len(raw) // PAGE)
     mprotect = ctypes.CDLL(None, use_errno=True).mprotect
     mprotect.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
@@ -280,30 +280,30 @@ def guarded(raw: bytes) -> Iterator[memoryview]:
 
 @given(data=st.data())
 @settings(deadline=None)
-def test_no_octets_harm_a_standby(data: st.DataObject) -> None:
-    """Whatever is damaged: a fault, or a record that passes every check; and nothing beside it is written."""
+def test_decode_corrupt_body_stays_within_bounds(data: st.DataObject) -> None:
+    """Any corruption yields an error or a valid record, and nothing outside the output is written."""
     rng = random.Random(data.draw(st.integers(0, 1 << 30)))
-    history = PageCache(room_for(16))
+    cache = PageCache(cache_size(16))
     before = {pfn: rng.randbytes(PAGE) for pfn in range(0, 12, 3)}
-    reduce(history, page_data(before))
+    encode(cache, page_data(before))
     after = {pfn: with_words(page, {rng.randrange(512): 1}) for pfn, page in before.items()}
-    body = bytearray(reduce(history, page_data(after))[0])
-    history.close()
+    body = bytearray(encode(cache, page_data(after))[0])
+    cache.close()
     for _ in range(data.draw(st.integers(1, 4))):
         body[rng.randrange(len(body))] = rng.randrange(256)
     cut = bytes(body[: len(body) - data.draw(st.integers(0, 3))])
     length = len(page_data(after))
     out = bytearray(length + 64)
-    held = Held(before)
+    held = Base(before)
     with memoryview(out) as view, view[:length] as room, guarded(cut) as end:
         fault = decode_delta(end, room, NR_PFNS, (address_of(held.image), held.populated))
     assert out[length:] == bytes(64)
     assert fault is not None or check_record(out[:length], NR_PFNS) is None
 
 
-def test_want_of_memory_names_the_option_that_asks_for_it() -> None:
-    """The error blames neither the file that a save goes to nor the program."""
+def test_allocation_failure_names_option() -> None:
+    """The error must not point to the output file of a save, or to a bug."""
     with pytest.raises(CheckpointdError, match="Reduce delta-cache"):
-        PageCache(1 << 48)  # more than an address space has
+        PageCache(1 << 48)  # larger than the address space
     with pytest.raises(CheckpointdError, match="Reduce --checkpoint-buffer"):
         reserve(1 << 48, "--checkpoint-buffer")

@@ -15,7 +15,7 @@ from tests.support.fakes.hypervisor import BLOCKS, CALLS, EXTENT, NR_PFNS, PAGE,
 
 
 def scenario(make_guest: Callable[..., Guest]) -> tuple[Guest, set[int]]:
-    """A guest with a warm cache under pressure, changed frames, and dirt of every kind."""
+    """Return a guest with a warm, undersized mapping cache, changed frames, and dirty pages of every kind."""
     guest = make_guest(budget=2, audit_pages=3)
     for pfn in range(0, NR_PFNS, 150):
         guest.write(pfn, text(pfn))
@@ -27,14 +27,14 @@ def scenario(make_guest: Callable[..., Guest]) -> tuple[Guest, set[int]]:
     guest.lib.fake_swap(guest.handle, 150)
     guest.write(150, text(150, 2))
     guest.lib.fake_hole(guest.handle, 450)
-    guest.pending.add(77)  # of an epoch that failed before
+    guest.pending.add(77)  # left by an earlier failed epoch
     guest.write(77, text(77))
     guest.journal()
     return guest, dirty | {150, 450, 77}
 
 
 def points(make_guest: Callable[..., Guest], how: str) -> list[tuple[str, int]]:
-    """Every passage of every function in the scenario."""
+    """Return every call of every function in the scenario."""
     guest, _ = scenario(make_guest)
     before = guest.passages()
     assert getattr(guest, how)().status == 0
@@ -43,13 +43,13 @@ def points(make_guest: Callable[..., Guest], how: str) -> list[tuple[str, int]]:
 
 @pytest.mark.parametrize("how", ["pause", "precopy"])
 @pytest.mark.parametrize("late", [False, True], ids=["before", "after"])
-def test_a_failure_of_any_call_keeps_every_dirty_bit(make_guest: Callable[..., Guest], how: str, late: bool) -> None:
+def test_failure_of_any_call_keeps_every_dirty_bit(make_guest: Callable[..., Guest], how: str, late: bool) -> None:
     where = points(make_guest, how)
     expected = {"pause": set(CALLS), "precopy": {"harvest", "p2m", "types", "map", "unmap"}}
     assert {call for call, _ in where} == expected[how]
     for call, at in where:
         if call == "unmap" and late:
-            continue  # what has been unmapped cannot fail to be
+            continue  # unmap cannot fail after it has succeeded
         guest, dirty = scenario(make_guest)
         guest.fail(call, at, late=late)
         outcome = getattr(guest, how)()
@@ -57,13 +57,13 @@ def test_a_failure_of_any_call_keeps_every_dirty_bit(make_guest: Callable[..., G
         place = f"{call} number {at}"
         if how == "pause":
             assert journal.count("R") == 1, place
-            assert journal.rstrip("u").endswith("R"), "only unmapping can wait until it runs on"
+            assert journal.rstrip("u").endswith("R"), "only unmapping may follow the resume"
         if call == "resume":
             assert (outcome.status, outcome.resume_status) == (0, -errno.EIO), place
             assert outcome.step == "resume"
         if call == "resume" or (call == "unmap" and outcome.status == 0):
             assert call == "resume" or journal.endswith("Ru"), place
-            assert set(guest.carried) == dirty, "the epoch is whole all the same"
+            assert set(guest.carried) == dirty, "the epoch is still complete"
             guest.pending.update(guest.carried)
             guest.carried.clear()
         else:
@@ -74,7 +74,7 @@ def test_a_failure_of_any_call_keeps_every_dirty_bit(make_guest: Callable[..., G
             in_log = {p for p in range(NR_PFNS) if guest.lib.fake_is_dirty(guest.handle, p)}
             if call in ("harvest", "p2m"):  # the log is lost, so every page must count as dirty
                 assert guest.pending.count() == NR_PFNS, place
-            elif call == "suspend":  # nothing was asked: the log has it all still
+            elif call == "suspend":  # nothing was harvested, so the log still has all bits
                 assert set(guest.pending) == {77}
                 assert in_log | {77, 450} == dirty
             else:
@@ -89,7 +89,7 @@ def test_a_failure_of_any_call_keeps_every_dirty_bit(make_guest: Callable[..., G
 
 
 @pytest.mark.parametrize("call", ["harvest", "p2m"])
-def test_again_means_that_nothing_was_lost(make_guest: Callable[..., Guest], call: str) -> None:
+def test_eagain_loses_no_dirty_bits(make_guest: Callable[..., Guest], call: str) -> None:
     guest, dirty = scenario(make_guest)
     guest.fail(call, error=errno.EAGAIN)
     assert guest.pause().status == -errno.EAGAIN
@@ -98,24 +98,24 @@ def test_again_means_that_nothing_was_lost(make_guest: Callable[..., Guest], cal
     assert set(guest.carried) == dirty
 
 
-def test_a_failed_suspend_that_stopped_the_guest_is_undone(guest: Guest) -> None:
+def test_failed_suspend_that_took_effect_is_resumed(guest: Guest) -> None:
     guest.fail("suspend", late=True)
     assert guest.pause().step == "suspend"
     assert not guest.lib.fake_suspended(guest.handle)
 
 
-# All of it together: whatever happens, in the end the replica is the guest.
+# Randomised: after any sequence of failures, the replica converges to the guest.
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_replica_follows_its_guest_through_any_misfortune(make_guest: Callable[..., Guest], seed: int) -> None:
+def test_replica_converges_after_random_failures(make_guest: Callable[..., Guest], seed: int) -> None:
     dice = random.Random(seed)
     nr_pfns = BLOCKS if seed % 4 == 0 else 2 * EXTENT + 40
     guest = make_guest(nr_pfns=nr_pfns, budget=dice.choice([1, 2, 9]), capacity=nr_pfns // 6)
     image, populated = mmap.mmap(-1, nr_pfns * PAGE), Bitmap(nr_pfns)
     address = native.address_of(image)
     cursor = 0
-    guest.pending.fill()  # a new engine trusts no log
+    guest.pending.fill()  # a new primary starts with all pages dirty
 
     def apply() -> None:
         for record in guest.arena.records:
@@ -140,7 +140,7 @@ def test_a_replica_follows_its_guest_through_any_misfortune(make_guest: Callable
             assert is_empty(guest.arena)
             return outcome
         cursor = outcome.cursor
-        if not calm and dice.random() < 0.3:  # the epoch is lost on its way
+        if not calm and dice.random() < 0.3:  # the epoch is lost in transit
             guest.pending.update(guest.carried)
             guest.carried.clear()
         else:

@@ -14,7 +14,7 @@ from tests.support.fakes.hypervisor import EXTENT, KEY, NR_PFNS, PAGE, SECOND, X
 
 
 def ballooned(guest: Guest) -> None:
-    """Page 20 is read through the cache, then gets another frame with other contents."""
+    """Read page 20 through the cache, then give it another frame with other contents."""
     guest.write(20, text(20, 1))
     assert guest.pause().status == 0
     assert staged(guest.arena) == {20: text(20, 1)}
@@ -23,17 +23,17 @@ def ballooned(guest: Guest) -> None:
     guest.write(20, text(20, 2))
 
 
-def test_a_page_with_another_frame_is_read_from_that_frame(guest: Guest) -> None:
+def test_remapped_page_is_read_from_new_frame(guest: Guest) -> None:
     ballooned(guest)
     assert guest.pause().status == 0
     assert staged(guest.arena) == {20: text(20, 2)}
     assert guest.mappings.stats().invalidated == 1
     guest.carried.clear()
     guest.lib.fake_swap(guest.handle, 700)
-    assert guest.pause().dirty == 1, "news is told once"
+    assert guest.pause().dirty == 1, "each change is reported once"
 
 
-def test_a_hole_is_told_only_where_the_replica_may_have_a_page(guest: Guest) -> None:
+def test_hole_is_sent_only_if_replica_may_have_page(guest: Guest) -> None:
     digests = bytearray(16 * NR_PFNS)
     digests[16 * 8] = 1
     guest.mappings.set_replica_pages(digests)
@@ -46,7 +46,7 @@ def test_a_hole_is_told_only_where_the_replica_may_have_a_page(guest: Guest) -> 
     guest.carried.clear()
     guest.lib.fake_hole(guest.handle, 10)
     guest.fail("context")
-    assert guest.pause().status < 0, "what it told is not known to have arrived"
+    assert guest.pause().status < 0, "the hole was staged, but never sent"
     guest.heal()
     guest.lib.fake_hole(guest.handle, 10)
     assert guest.pause().gone == 1
@@ -58,17 +58,17 @@ def test_a_hole_is_told_only_where_the_replica_may_have_a_page(guest: Guest) -> 
         guest.mappings.set_replica_pages(bytes(16))
 
 
-def test_planted_a_cache_without_invalidation_reads_the_old_frame(guest: Guest) -> None:
-    """The test above can fail: without the news of the change, the old contents are what one gets."""
+def test_planted_missing_invalidation_reads_old_frame(guest: Guest) -> None:
+    """Shows that the first test can fail: without the change report, the old contents are read."""
     ballooned(guest)
-    thief = Mappings(guest.table, NR_PFNS, EXTENT * PAGE)  # another cache takes the news away
+    thief = Mappings(guest.table, NR_PFNS, EXTENT * PAGE)  # another cache consumes the report
     assert thief.refresh() == 1
     thief.close()
     assert guest.pause().status == 0
     assert staged(guest.arena) == {20: text(20, 1)}
 
 
-def test_refresh_gives_frames_back_at_once_and_dirties_at_the_next_pause(guest: Guest) -> None:
+def test_refresh_unmaps_immediately_and_dirties_next_pause(guest: Guest) -> None:
     guest.write(20, text(20))
     guest.pause()
     guest.carried.clear()
@@ -81,7 +81,7 @@ def test_refresh_gives_frames_back_at_once_and_dirties_at_the_next_pause(guest: 
     assert words_of(guest.arena.gone_pfns) == [XTAB << 60 | 20]
 
 
-def test_extents_are_mapped_once_and_kept(guest: Guest) -> None:
+def test_extents_stay_mapped_across_epochs(guest: Guest) -> None:
     for epoch in range(5):
         for pfn in (3, 600, NR_PFNS - 1):
             guest.write(pfn, text(pfn, epoch))
@@ -97,11 +97,11 @@ def test_extents_are_mapped_once_and_kept(guest: Guest) -> None:
     assert guest.mappings.stats().mapped_extents == 0
 
 
-@pytest.mark.parametrize("limit", ["budget", "adapter"])
-def test_the_least_recently_used_extent_is_evicted(make_guest: Callable[..., Guest], limit: str) -> None:
+@pytest.mark.parametrize("limit", ["budget", "backend"])
+def test_least_recently_used_extent_is_evicted(make_guest: Callable[..., Guest], limit: str) -> None:
     guest = make_guest(budget=2 if limit == "budget" else 64, audit_pages=0)
-    if limit == "adapter":
-        guest.lib.fake_map_limit(guest.handle, 2)  # map() says -ENOSPC beyond, also in the pause
+    if limit == "backend":
+        guest.lib.fake_map_limit(guest.handle, 2)  # map() returns -ENOSPC beyond this, also during the pause
     misses = []
     for extent in (0, 1, 0, 2, 0, 1):
         guest.write(extent * EXTENT, text(extent))
@@ -114,7 +114,7 @@ def test_the_least_recently_used_extent_is_evicted(make_guest: Callable[..., Gue
     assert guest.mappings.stats().evicted == 2
 
 
-def test_one_extent_is_enough_for_any_pause(make_guest: Callable[..., Guest]) -> None:
+def test_pause_succeeds_with_budget_of_one_extent(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(budget=1, capacity=NR_PFNS)
     for pfn in range(0, NR_PFNS, 3):
         guest.write(pfn, text(pfn))
@@ -123,7 +123,7 @@ def test_one_extent_is_enough_for_any_pause(make_guest: Callable[..., Guest]) ->
     assert guest.lib.fake_mapped(guest.handle) == 1
 
 
-def test_no_room_for_even_one_extent_is_a_failure(guest: Guest) -> None:
+def test_pause_fails_if_no_extent_can_be_mapped(guest: Guest) -> None:
     guest.lib.fake_map_limit(guest.handle, 0)
     guest.write(1, text(1))
     outcome = guest.pause()
@@ -131,9 +131,9 @@ def test_no_room_for_even_one_extent_is_a_failure(guest: Guest) -> None:
     assert set(guest.pending) == {1}
 
 
-def test_a_stale_extent_that_cannot_be_unmapped_is_never_read(guest: Guest) -> None:
+def test_stale_extent_is_never_read_if_unmap_fails(guest: Guest) -> None:
     ballooned(guest)
-    guest.fail("unmap", times=5)  # before the page would be read, and once the guest runs on
+    guest.fail("unmap", times=5)  # before the page would be read, and after the resume
     assert guest.pause().step == "map"
     assert guest.pause().step == "map"
     with pytest.raises(HypervisorError, match="Input/output error"):
@@ -142,7 +142,7 @@ def test_a_stale_extent_that_cannot_be_unmapped_is_never_read(guest: Guest) -> N
     assert staged(guest.arena) == {20: text(20, 2)}
 
 
-def test_a_guest_does_not_stand_still_while_its_memory_is_unmapped(guest: Guest) -> None:
+def test_stale_extents_are_unmapped_after_resume(guest: Guest) -> None:
     """Unmapping a large guest takes seconds."""
     for pfn in (1, EXTENT, 2 * EXTENT):
         guest.write(pfn, text(pfn))
@@ -150,29 +150,29 @@ def test_a_guest_does_not_stand_still_while_its_memory_is_unmapped(guest: Guest)
     guest.carried.clear()
     mapped = guest.mappings.stats().mapped_extents
     assert mapped > 1
-    guest.fail("p2m")  # nothing is known any more, so all of it goes
+    guest.fail("p2m")  # invalidates all extents
     guest.journal()
     guest.pause()
     assert guest.journal() == "SpR" + mapped * "u"
 
 
-def test_refresh_raises_what_went_wrong(guest: Guest) -> None:
+def test_refresh_raises_backend_errors(guest: Guest) -> None:
     guest.fail("p2m")
     with pytest.raises(HypervisorError, match="Input/output error"):
         guest.mappings.refresh()
     guest.fail("p2m", error=errno.EHOSTDOWN)
     with pytest.raises(HostLostError):
         guest.mappings.refresh()
-    assert guest.precopy().dirty == NR_PFNS  # nothing is known about what changed
+    assert guest.precopy().dirty == NR_PFNS  # the changes are unknown
 
 
-def test_a_table_of_another_version_is_refused(guest: Guest) -> None:
+def test_table_with_other_abi_is_refused(guest: Guest) -> None:
     guest.lib.fake_abi(guest.handle, 1)
     with pytest.raises(HypervisorError, match="Reinstall checkpointd"):
         Mappings(guest.table, NR_PFNS, EXTENT * PAGE)
 
 
-def test_closed_and_foreign_things_are_refused(guest: Guest) -> None:
+def test_closed_or_mismatched_arguments_are_refused(guest: Guest) -> None:
     with pytest.raises(ValueError, match="budget"):
         Mappings(guest.table, NR_PFNS, EXTENT * PAGE - 1)
     with pytest.raises(ValueError, match="one domain"):

@@ -1,4 +1,4 @@
-"""The hot path's parts that need no hypervisor: bitmaps, digests, kernels, images, arenas, loading."""
+"""The parts of the hot path that need no hypervisor: bitmaps, digests, SIMD, images, arenas and loading."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PRIME = 2**61 - 1
 NR_PFNS = 70  # of the images here: more than one word of a bitmap, and not a multiple of 64
 
 
-# Digests: the definition in csrc/digest.h, once more and plainly.
+# Digests, against a plain implementation of the definition in csrc/digest.h.
 
 
 def digest_by_definition(seed: bytes, data: bytes) -> bytes:
@@ -52,18 +52,18 @@ def digest_by_definition(seed: bytes, data: bytes) -> bytes:
 
 
 @given(seed=st.binary(min_size=32, max_size=32), data=st.binary(max_size=9000))
-def test_digest_is_what_its_definition_says(seed: bytes, data: bytes) -> None:
+def test_digest_matches_definition(seed: bytes, data: bytes) -> None:
     assert DigestKey(seed).digest(data) == digest_by_definition(seed, data)
 
 
 @pytest.mark.parametrize("length", selftest.LENGTHS)
-def test_digest_at_the_edges(length: int) -> None:
+def test_digest_at_boundary_lengths_matches_definition(length: int) -> None:
     seed, data = bytes(range(32)), random.Random(length).randbytes(length)
     assert DigestKey(seed).digest(data) == digest_by_definition(seed, data)
 
 
 @pytest.mark.parametrize("fill", [0x00, 0xFF])
-def test_digest_of_extreme_words(fill: int) -> None:
+def test_digest_of_extreme_words_matches_definition(fill: int) -> None:
     seed, data = b"\xff" * 32, bytes([fill]) * 3 * PAGE
     assert DigestKey(seed).digest(data) == digest_by_definition(seed, data)
 
@@ -78,11 +78,11 @@ GOLDEN = {
 
 
 @pytest.mark.parametrize("data", GOLDEN, ids=len)
-def test_digest_stays_what_it_was(data: bytes) -> None:
+def test_digest_matches_golden_values(data: bytes) -> None:
     assert DigestKey(b"golden".ljust(32, b"!")).digest(data).hex() == GOLDEN[data]
 
 
-def test_the_self_tests_golden_value_is_of_the_definition() -> None:
+def test_self_test_golden_value_matches_definition() -> None:
     data = hashlib.shake_128(b"self-test").digest(max(selftest.LENGTHS) + max(selftest.OFFSETS))
     total = hashlib.sha256()
     for offset in selftest.OFFSETS:
@@ -91,7 +91,7 @@ def test_the_self_tests_golden_value_is_of_the_definition() -> None:
     assert total.hexdigest() == selftest.GOLDEN
 
 
-def test_length_key_and_every_octet_count() -> None:
+def test_digest_depends_on_length_key_and_every_byte() -> None:
     key, page = DigestKey(bytes(32)), bytes(PAGE)
     digests = {key.digest(page), key.digest(page[:-1]), key.digest(page + b"\0"), key.digest(b"")}
     digests.add(DigestKey(b"\1" + bytes(31)).digest(page))
@@ -100,24 +100,24 @@ def test_length_key_and_every_octet_count() -> None:
     assert len(digests) == 5 + len(range(0, PAGE, 97))
 
 
-def test_digests_of_pages() -> None:
+def test_digest_pages_equals_digest_of_each_page() -> None:
     key, data = DigestKey(bytes(32)), random.Random(1).randbytes(5 * PAGE)
     pages = [key.digest(data[i * PAGE : (i + 1) * PAGE]) for i in range(5)]
     assert key.digest_pages(native.address_of(data), 5) == b"".join(pages)
     assert key.digest_pages(native.address_of(data), 0) == b""
 
 
-def test_a_seed_of_another_length_is_refused() -> None:
+def test_seed_of_wrong_length_is_refused() -> None:
     with pytest.raises(ValueError, match="31 bytes"):
         DigestKey(bytes(31))
 
 
-# Kernels.
+# SIMD implementations.
 
 
 @pytest.fixture(params=library.simd_implementations())
-def kernel(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Run the test with each kernel in turn."""
+def simd(request: pytest.FixtureRequest) -> Iterator[str]:
+    """Run the test with each SIMD implementation."""
     name = str(request.param)
     if not library.lib.ck_simd_supported(library.simd_implementations()[name]):
         pytest.skip(f"this CPU does not support {name}")
@@ -131,7 +131,7 @@ def kernel(request: pytest.FixtureRequest) -> Iterator[str]:
     length=st.one_of(st.integers(0, 300), st.integers(3900, 4300), st.integers(8000, 9000)),
     seed=st.integers(0, 2**32),
 )
-def test_kernels_agree_at_every_length_and_alignment(offset: int, length: int, seed: int) -> None:
+def test_simd_implementations_agree_at_every_length_and_alignment(offset: int, length: int, seed: int) -> None:
     key = DigestKey(bytes(32))
     data = memoryview(random.Random(seed).randbytes(offset + length))[offset:]
     answers = set()
@@ -145,44 +145,44 @@ def test_kernels_agree_at_every_length_and_alignment(offset: int, length: int, s
     assert len(answers) == 1
 
 
-def test_each_kernel_follows_the_definition(kernel: str) -> None:
-    data = random.Random(kernel).randbytes(2 * PAGE + 77)
+def test_each_simd_digest_matches_definition(simd: str) -> None:
+    data = random.Random(simd).randbytes(2 * PAGE + 77)
     assert DigestKey(bytes(32)).digest(data) == digest_by_definition(bytes(32), data)
 
 
-def test_each_kernel_counts(kernel: str) -> None:
+def test_each_simd_bit_count_is_correct(simd: str) -> None:
     bits = Bitmap(100_003)
-    dice = random.Random(kernel)
+    dice = random.Random(simd)
     expected = {dice.randrange(100_003) for _ in range(5000)}
     for bit in expected:
         bits.add(bit)
     assert bits.count() == len(expected)
 
 
-def test_the_self_test_passes_and_can_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_self_test_passes_and_detects_wrong_digest(monkeypatch: pytest.MonkeyPatch) -> None:
     native.self_test()
     monkeypatch.setattr(selftest, "GOLDEN", "0" * 64)
     with pytest.raises(NativeError, match="SIMD implementation scalar computes the digest"):
         native.self_test()
 
 
-def import_with_kernel(demanded: str) -> subprocess.CompletedProcess[str]:
+def import_with_simd(requested: str) -> subprocess.CompletedProcess[str]:
     program = "from checkpointd import native; print(native.simd_name())"
-    environment = {library.SIMD_ENVIRONMENT: demanded, "PYTHONPATH": str(ROOT)}
+    environment = {library.SIMD_ENVIRONMENT: requested, "PYTHONPATH": str(ROOT)}
     return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
 
 
-def test_a_kernel_is_demanded_by_the_environment() -> None:
-    assert import_with_kernel("scalar").stdout == "scalar\n"
+def test_environment_selects_simd_implementation() -> None:
+    assert import_with_simd("scalar").stdout == "scalar\n"
 
 
-def test_a_kernel_that_cannot_be_had_is_refused() -> None:
-    result = import_with_kernel("avx1024")
+def test_unknown_simd_implementation_is_refused() -> None:
+    result = import_with_simd("avx1024")
     assert result.returncode != 0
     assert "NativeError: Cannot use CHECKPOINTD_SIMD=avx1024: no such SIMD implementation" in result.stderr
 
 
-def test_without_a_demand_the_best_is_taken() -> None:
+def test_default_simd_implementation_is_fastest_supported() -> None:
     running = [n for n, i in library.simd_implementations().items() if library.lib.ck_simd_supported(i)]
     assert library.select_simd(None) == running[-1]
     library.select_simd(native.simd_name())
@@ -191,7 +191,7 @@ def test_without_a_demand_the_best_is_taken() -> None:
 # The build.
 
 
-def test_a_stale_module_is_noticed(tmp_path: Path) -> None:
+def test_module_with_changed_sources_is_refused(tmp_path: Path) -> None:
     compiled = library.ffi.string(library.lib.CK_SOURCE_HASH).decode()
     copy = tmp_path / "csrc"
     shutil.copytree(CSRC, copy)
@@ -203,7 +203,7 @@ def test_a_stale_module_is_noticed(tmp_path: Path) -> None:
     native.check_up_to_date("checkpointd._native", compiled, tmp_path)  # no sources: nothing to compare
 
 
-def test_our_c_compiles_without_a_warning(tmp_path: Path) -> None:
+def test_c_sources_compile_without_warnings(tmp_path: Path) -> None:
     compiler = sysconfig.get_config_var("CC").split()[0]
     for source in sorted(CSRC.glob("*.c")):
         subprocess.run(
@@ -212,7 +212,7 @@ def test_our_c_compiles_without_a_warning(tmp_path: Path) -> None:
         )
 
 
-def test_c_files_know_nothing_of_python_and_stay_short() -> None:
+def test_c_sources_are_short_and_independent_of_python() -> None:
     for source in [*CSRC.glob("*.c"), *CSRC.glob("*.h")]:
         text = source.read_text()
         assert "Python.h" not in text
@@ -231,12 +231,12 @@ def bitmap_of(size: int, bits: set[int]) -> Bitmap:
     return bitmap
 
 
-# Around words and blocks (csrc/bitmap.h): a block is 4096 bits, and one that is empty is passed over.
+# Around word and block boundaries (csrc/bitmap.h). A block is 4096 bits, and empty blocks are skipped.
 SIZES = st.sampled_from([1, 63, 64, 65, 4095, 4096, 4097, 3 * 4096, 70 * 4096 + 5])
 
 
 @given(size=SIZES, data=st.data())
-def test_what_is_passed_over_is_empty_whatever_was_done(size: int, data: st.DataObject) -> None:
+def test_bitmap_summary_stays_correct_after_any_operations(size: int, data: st.DataObject) -> None:
     """The model is a number, which is a hundred times as fast as a set of its bits."""
     ours = [Bitmap(size), Bitmap(size)]
     models = [0, 0]
@@ -272,7 +272,7 @@ def test_what_is_passed_over_is_empty_whatever_was_done(size: int, data: st.Data
 
 
 @given(BITS)
-def test_a_bitmap_is_a_set(given_bits: tuple[int, set[int]]) -> None:
+def test_bitmap_behaves_like_set(given_bits: tuple[int, set[int]]) -> None:
     size, bits = given_bits
     bitmap = bitmap_of(size, bits)
     assert list(bitmap) == sorted(bits)
@@ -284,7 +284,7 @@ def test_a_bitmap_is_a_set(given_bits: tuple[int, set[int]]) -> None:
 
 
 @given(BITS, st.data())
-def test_ranges_and_unions(given_bits: tuple[int, set[int]], data: st.DataObject) -> None:
+def test_bitmap_ranges_and_unions_match_set(given_bits: tuple[int, set[int]], data: st.DataObject) -> None:
     size, bits = given_bits
     bitmap = bitmap_of(size, bits)
     first = data.draw(st.integers(0, size))
@@ -301,13 +301,13 @@ def test_ranges_and_unions(given_bits: tuple[int, set[int]], data: st.DataObject
     assert not bitmap
 
 
-def test_a_large_bitmap_is_iterated_whole() -> None:
+def test_large_bitmap_iterates_completely() -> None:
     bitmap = Bitmap(10_000)
     bitmap.fill()
     assert list(bitmap) == list(range(10_000))
 
 
-def test_bitmaps_refuse_what_is_beyond_them() -> None:
+def test_bitmap_rejects_out_of_range_arguments() -> None:
     bitmap = Bitmap(100)
     for first, count in ((-1, 1), (0, 101), (100, 1), (3, -1)):
         with pytest.raises(ValueError, match="of a bitmap of 100"):
@@ -335,7 +335,7 @@ def page_data(words: list[int], pages: bytes) -> bytes:
 
 
 class Image:
-    """An image as the code under test changes it, and beside it a dict as the oracle would."""
+    """An image that the code under test changes, and a dict as its oracle."""
 
     def __init__(self) -> None:
         self.memory = mmap.mmap(-1, NR_PFNS * PAGE)
@@ -370,7 +370,7 @@ def words_of(pfns: list[int], kind: int = 0) -> bytes:
         max_size=6,
     )
 )
-def test_an_image_is_what_was_done_to_it(steps: list[tuple[str, list]]) -> None:  # type: ignore[type-arg]  # of two kinds
+def test_image_matches_oracle_after_any_operations(steps: list[tuple[str, list]]) -> None:  # type: ignore[type-arg]  # of two kinds
     image = Image()
     for number, (what, items) in enumerate(steps):
         fill = bytes([number + 1]) * PAGE
@@ -381,7 +381,7 @@ def test_an_image_is_what_was_done_to_it(steps: list[tuple[str, list]]) -> None:
             assert native.check_record(record, NR_PFNS) is None
             native.scatter(image.address, NR_PFNS, image.populated, record)
             nth = iter(range(len(with_data)))
-            for kind, pfn in items:  # in order: of two words for one pfn the later one counts
+            for kind, pfn in items:  # in order: the last word for a pfn wins
                 if kind in DATA_TYPES:
                     image.oracle[pfn] = bytes([number + 1, next(nth)]) * (PAGE // 2)
                 else:
@@ -401,10 +401,10 @@ def test_an_image_is_what_was_done_to_it(steps: list[tuple[str, list]]) -> None:
         image.check()
 
 
-def test_zeroing_what_is_not_there_touches_no_memory() -> None:
-    """A sparse image stays sparse: the page's memory counts as zero and is not looked at."""
+def test_zeroing_unpopulated_page_touches_no_memory() -> None:
+    """A sparse image stays sparse."""
     populated = Bitmap(NR_PFNS)
-    native.zero_pages(0, NR_PFNS, populated, words_of([3, 4]))  # at address 0 a touch is a fault
+    native.zero_pages(0, NR_PFNS, populated, words_of([3, 4]))  # any access at address 0 would fault
     native.drop_pages(0, NR_PFNS, Bitmap(NR_PFNS), words_of([3, 4], 0xF))
     assert set(populated) == {3, 4}
 
@@ -444,7 +444,7 @@ def patched(offset: int, layout: str, value: int) -> bytes:
         (page_data([1], bytes(PAGE + 8)), "as many pages"),
     ],
 )
-def test_each_fault_of_a_record_is_found_and_changes_nothing(record: bytes, fault: str) -> None:
+def test_malformed_record_is_rejected_without_changes(record: bytes, fault: str) -> None:
     found = native.check_record(record, NR_PFNS)
     assert found is not None
     assert fault in found
@@ -454,7 +454,7 @@ def test_each_fault_of_a_record_is_found_and_changes_nothing(record: bytes, faul
     image.check()
 
 
-def test_a_good_record_is_good_only_for_its_guest() -> None:
+def test_valid_record_is_rejected_for_mismatched_image() -> None:
     assert native.check_record(GOOD, NR_PFNS) is None
     assert native.check_record(GOOD, 8) is None
     assert "pfn word 2" in (native.check_record(GOOD, 7) or "")
@@ -465,8 +465,8 @@ def test_a_good_record_is_good_only_for_its_guest() -> None:
 
 
 @given(st.binary(max_size=200), st.integers(0, 199))
-def test_no_octets_lead_the_check_astray(noise: bytes, at: int) -> None:
-    """A record that passes the check keeps every bound, so that scatter() of it is safe by the test above."""
+def test_fuzzed_record_that_passes_check_scatters_safely(noise: bytes, at: int) -> None:
+    """A record that passes the check is within all bounds."""
     image, record = Image(), bytearray(GOOD[:200])
     record[at : at + len(noise)] = noise
     for candidate in (bytes(record) + GOOD[len(record) :], noise):
@@ -485,7 +485,7 @@ def test_no_octets_lead_the_check_astray(noise: bytes, at: int) -> None:
         (words_of([1 << 55]), True, "pfn word 0 has reserved"),
     ],
 )
-def test_each_fault_of_a_list_is_found_and_changes_nothing(words: bytes, with_data: bool, fault: str) -> None:
+def test_malformed_word_list_is_rejected_without_changes(words: bytes, with_data: bool, fault: str) -> None:
     assert fault in (native.check_words(words, NR_PFNS, with_data=with_data) or "")
     image = Image()
     act = native.zero_pages if with_data else native.drop_pages
@@ -498,12 +498,12 @@ def test_each_fault_of_a_list_is_found_and_changes_nothing(words: bytes, with_da
 # Arenas.
 
 
-def test_an_arena_is_not_closed_while_a_view_is_in_use() -> None:
+def test_arena_close_with_view_in_use_fails() -> None:
     arena = Arena(3, 100, context_bytes=100, audit_pages=2)
     view = arena.context
     with pytest.raises(NativeError, match="views of it are in use"):
         arena.close()
-    assert arena.records == []  # it is as it was
+    assert arena.records == []  # still open
     view.release()
     arena.close()
     arena.close()
@@ -515,12 +515,12 @@ def test_an_arena_is_not_closed_while_a_view_is_in_use() -> None:
     ("pages", "context_bytes", "audit_pages"),
     [(0, 1, 0), (101, 1, 0), (1, 0, 0), (1, 1 << 30, 0), (1, 1, -1), (1, 1, 1025)],
 )
-def test_arenas_of_impossible_shape_are_refused(pages: int, context_bytes: int, audit_pages: int) -> None:
+def test_arena_with_invalid_limits_is_refused(pages: int, context_bytes: int, audit_pages: int) -> None:
     with pytest.raises(ValueError, match="must be"):
         Arena(pages, 100, context_bytes, audit_pages)
 
 
-def test_an_address_is_that_of_the_octets() -> None:
+def test_address_of_points_to_buffer_content() -> None:
     memory = bytearray(b"abc")
     address = native.address_of(memory)
     assert native.address_of(memoryview(memory)[1:]) == address + 1
@@ -528,7 +528,7 @@ def test_an_address_is_that_of_the_octets() -> None:
 
 
 @given(ENTRIES)
-def test_what_words_name_is_marked(entries: list[tuple[int, int]]) -> None:
+def test_mark_sets_pfn_of_each_word(entries: list[tuple[int, int]]) -> None:
     words = struct.pack(f"<{len(entries)}Q", *(kind << 60 | pfn for kind, pfn in entries))
     pfns = Bitmap(NR_PFNS)
     native.mark(pfns, words)
@@ -536,7 +536,7 @@ def test_what_words_name_is_marked(entries: list[tuple[int, int]]) -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(DATA_TYPES + GONE_TYPES), st.integers(0, 9 * 512 + 3))))
-def test_extents_that_lack_memory_are_those_of_pages_with_data(entries: list[tuple[int, int]]) -> None:
+def test_mark_extents_selects_unreserved_extents_with_data(entries: list[tuple[int, int]]) -> None:
     words = struct.pack(f"<{len(entries)}Q", *(kind << 60 | pfn for kind, pfn in entries))
     missing, reserved = Bitmap(10), bitmap_of(10, {0, 3, 9})
     native.mark_extents(missing, reserved, words)

@@ -1,6 +1,4 @@
-"""The ring that holds what a guest sends: nothing leaves early, out of order or damaged, and what does not fit is
-counted.
-"""
+"""The packet ring never releases a frame early, out of order or damaged, and counts what does not fit."""
 
 from __future__ import annotations
 
@@ -18,12 +16,12 @@ from hypothesis import strategies as st
 from checkpointd.native.library import ffi, lib
 from tests.support import ROOT
 
-MOST = 200  # bytes of the greatest frame
+MOST = 200  # maximum frame size in bytes
 ROOMY = 1 << 20  # bytes; a limit that no test here reaches
 
 
-def noted(size: int) -> int:
-    """Bytes that a frame of `size` bytes takes: 16 are noted of each, and the next one begins at a multiple of 16."""
+def ring_bytes(size: int) -> int:
+    """Return the ring space for a frame of `size` bytes: a header of 16 bytes, and padding to a multiple of 16."""
     return 16 + (size + 15) // 16 * 16
 
 
@@ -41,12 +39,12 @@ class Ring:
         ffi.memmove(lib.ck_packet_ring_reserve(self.ring), data, len(data))
         return lib.ck_packet_ring_put(self.ring, len(data), source)
 
-    def look(self) -> bytes | None:
+    def peek(self) -> bytes | None:
         frame = lib.ck_packet_ring_peek(self.ring)
         return bytes(ffi.buffer(frame.data, frame.bytes)) if frame else None
 
     def take(self) -> bytes | None:
-        found = self.look()
+        found = self.peek()
         if found is not None:
             lib.ck_packet_ring_pop(self.ring, True)
         return found
@@ -55,7 +53,7 @@ class Ring:
         return list(iter(self.take, None))
 
     def waits(self) -> bool:
-        """Whether a frame of an open epoch has told of itself since the last call."""
+        """Return whether the pending eventfd was signalled since the last call."""
         fd = lib.ck_packet_ring_pending_fd(self.ring)
         ready = bool(select.select([fd], [], [], 0)[0])
         if ready:
@@ -78,27 +76,27 @@ def make_ring() -> Iterator[Callable[..., Ring]]:
 
 STEPS = st.one_of(
     st.tuples(st.just("put"), st.integers(0, MOST)),
-    st.tuples(st.just("put"), st.integers(0, MOST)),  # twice: a ring is rather full than empty
+    st.tuples(st.just("put"), st.integers(0, MOST)),  # twice, to keep the ring mostly full
     st.tuples(st.just("take"), st.integers(1, 20)),
     st.tuples(st.just("release"), st.integers(-3, 1)),  # counted from the open epoch
-    st.tuples(st.sampled_from(("close", "shut", "open")), st.just(0)),
+    st.tuples(st.sampled_from(("close", "plug", "unplug")), st.just(0)),
 )
 
 
 @given(limit=st.integers(0, 8 * MOST), steps=st.lists(STEPS, max_size=200))
-def test_a_ring_does_what_a_list_would(limit: int, steps: list[tuple[str, int]]) -> None:
-    """The list has (epoch, frame) of all that is held, and epoch 0 for what may leave at once."""
+def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> None:
+    """The list has (epoch, frame) for each buffered frame, with epoch 0 for those sent while unplugged."""
     ring, listed = Ring(limit), list[tuple[int, bytes]]()
-    shut, epoch, released, dropped, left = False, 1, 0, 0, 0
+    plugged, epoch, released, dropped, left = False, 1, 0, 0, 0
     for number, (step, value) in enumerate(steps):
         match step:
             case "put":
                 frame = bytes([number % 256]) * value
-                fits = sum(noted(len(held)) for _, held in listed) + noted(value) <= limit
+                fits = sum(ring_bytes(len(held)) for _, held in listed) + ring_bytes(value) <= limit
                 assert ring.put(frame) == fits
                 dropped += not fits
                 if fits:
-                    listed.append((epoch if shut else 0, frame))
+                    listed.append((epoch if plugged else 0, frame))
             case "take":
                 for _ in range(value):
                     free = listed.pop(0)[1] if listed and listed[0][0] <= released else None
@@ -109,20 +107,20 @@ def test_a_ring_does_what_a_list_would(limit: int, steps: list[tuple[str, int]])
                 released = max(released, min(epoch - 1, epoch + value))
             case "close":
                 assert lib.ck_packet_ring_close_epoch(ring.state) == epoch
-                shut, epoch = True, epoch + 1
-            case "shut":
+                plugged, epoch = True, epoch + 1
+            case "plug":
                 lib.ck_packet_ring_plug(ring.state)
-                shut = True
-            case "open":
+                plugged = True
+            case "unplug":
                 lib.ck_packet_ring_unplug(ring.state)
-                shut, released, epoch = False, epoch, epoch + 1
+                plugged, released, epoch = False, epoch, epoch + 1
         assert ring.state.buffered_frames == len(listed)
-        assert ring.state.buffered_bytes == sum(noted(len(frame)) for _, frame in listed) <= limit
+        assert ring.state.buffered_bytes == sum(ring_bytes(len(frame)) for _, frame in listed) <= limit
         assert (ring.state.dropped_frames, ring.state.released_frames) == (dropped, left)
     ffi.release(ring.ring)
 
 
-def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(make_ring: Callable[..., Ring]) -> None:
+def test_ten_buffered_epochs_are_released_in_batches(make_ring: Callable[..., Ring]) -> None:
     ring = make_ring()
     lib.ck_packet_ring_plug(ring.state)
     for epoch in range(1, 11):
@@ -135,9 +133,9 @@ def test_ten_epochs_wait_side_by_side_and_leave_in_bunches(make_ring: Callable[.
         assert ring.all() == [f"{epoch} {i}".encode() for epoch in range(first, last + 1) for i in range(epoch)]
 
 
-def test_the_first_frame_of_each_epoch_tells_that_output_waits(make_ring: Callable[..., Ring]) -> None:
+def test_first_frame_of_each_epoch_signals_pending_fd(make_ring: Callable[..., Ring]) -> None:
     ring = make_ring()
-    ring.put(b"leaves at once")
+    ring.put(b"unbuffered")
     assert not ring.waits()
     lib.ck_packet_ring_plug(ring.state)
     for _ in range(3):
@@ -148,7 +146,7 @@ def test_the_first_frame_of_each_epoch_tells_that_output_waits(make_ring: Callab
         lib.ck_packet_ring_close_epoch(ring.state)
 
 
-def test_an_empty_ring_starts_over_so_that_little_memory_is_used(make_ring: Callable[..., Ring]) -> None:
+def test_empty_ring_reuses_its_start(make_ring: Callable[..., Ring]) -> None:
     ring = make_ring(1 << 30)
     places = set()
     for _ in range(100):
@@ -160,7 +158,7 @@ def test_an_empty_ring_starts_over_so_that_little_memory_is_used(make_ring: Call
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sanitizer", ["thread", "address,undefined"])
-def test_threads_do_not_disturb_each_other(sanitizer: str, tmp_path: Path) -> None:
+def test_concurrent_threads_pass_sanitizers(sanitizer: str, tmp_path: Path) -> None:
     """tests/support/stress/packet_ring_stress.c checks order, content and release of each frame."""
     root = ROOT
     program, ring = tmp_path / "threads", root / "checkpointd" / "csrc"
@@ -172,13 +170,13 @@ def test_threads_do_not_disturb_each_other(sanitizer: str, tmp_path: Path) -> No
 
 
 def line(*, waits: int, columns: int) -> str:
-    """A processor's line of /proc/net/softnet_stat. Linux 6.1 has 13 columns, later ones have more."""
+    """Return one CPU's line of /proc/net/softnet_stat. Linux 6.1 has 13 columns, later versions more."""
     values = [0x010E7714, 0xB29, 0x18, *[0] * 8, waits, 1, waits, 0]
     return " ".join(f"{value:08x}" for value in values[:columns]) + "\n"
 
 
 @pytest.mark.parametrize(("columns", "seen"), [(11, 0), (13, 0x3E7), (15, 0x3E7)])
-def test_the_longest_queue_of_the_kernel_is_found(columns: int, seen: int, tmp_path: Path) -> None:
+def test_backlog_longest_parses_softnet_stat(columns: int, seen: int, tmp_path: Path) -> None:
     lines = [line(waits=waits, columns=columns) for waits in (0, 3, 0x3E7, 0x20)]
     path = tmp_path / "softnet_stat"
     path.write_text("".join(lines))

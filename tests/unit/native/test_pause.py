@@ -1,4 +1,4 @@
-"""The pause: what it calls, what it stages, what it says."""
+"""The native pause: its calls, the staged content, and its result."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.fakes.hypervisor import (
 )
 
 
-def test_a_pause_calls_in_the_order_that_keeps_the_promises(guest: Guest) -> None:
+def test_pause_calls_backend_in_required_order(guest: Guest) -> None:
     guest.write(5, text(5))
     assert guest.pause().status == 0
     # suspend, p2m_changes, harvest FINAL, types, map, context, (nothing clean to audit), devices, close, resume
@@ -40,7 +40,7 @@ def test_a_pause_calls_in_the_order_that_keeps_the_promises(guest: Guest) -> Non
 
 
 @pytest.mark.parametrize("count", [1, 255, 256, 257, 512, 600])
-def test_records_are_what_a_plain_writer_makes(guest: Guest, count: int) -> None:
+def test_records_match_reference_writer(guest: Guest, count: int) -> None:
     pfns = sorted(random.Random(count).sample(range(NR_PFNS), count))
     for pfn in pfns:
         guest.write(pfn, text(pfn))
@@ -57,14 +57,14 @@ def test_records_are_what_a_plain_writer_makes(guest: Guest, count: int) -> None
     assert not guest.pending
 
 
-def test_no_page_is_copied_once_the_guest_runs_on(guest: Guest) -> None:
+def test_no_page_is_copied_after_resume(guest: Guest) -> None:
     guest.lib.fake_overwrite(guest.handle)
     guest.write(5, text(5))
     assert guest.pause().status == 0
     assert staged(guest.arena) == {5: text(5)}
 
 
-def test_more_than_a_batch_of_types_in_one_pause(make_guest: Callable[..., Guest]) -> None:
+def test_pause_stages_more_than_one_batch_of_types(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(capacity=NR_PFNS)
     for pfn in range(NR_PFNS):
         guest.write(pfn, text(pfn))
@@ -86,8 +86,8 @@ def test_zero_pages_are_listed_and_not_copied(guest: Guest) -> None:
     assert staged(guest.arena) == {7: ZERO}
 
 
-def test_gone_pages_are_listed_and_never_touched(guest: Guest) -> None:
-    guest.lib.fake_hole(guest.handle, 9)  # touching it would be a fault
+def test_unpopulated_pages_are_listed_and_not_read(guest: Guest) -> None:
+    guest.lib.fake_hole(guest.handle, 9)  # reading it would fault
     guest.lib.fake_set_type(guest.handle, 10, BROKEN)
     guest.lib.fake_dirty(guest.handle, 10)
     guest.write(11, text(11))
@@ -97,13 +97,13 @@ def test_gone_pages_are_listed_and_never_touched(guest: Guest) -> None:
     assert staged(guest.arena) == {11: text(11)}
 
 
-def test_an_extent_of_gone_pages_is_not_mapped(guest: Guest) -> None:
+def test_extent_with_only_unpopulated_pages_is_not_mapped(guest: Guest) -> None:
     guest.lib.fake_hole(guest.handle, 600)
     assert guest.pause().gone == 1
     assert "m" not in guest.journal()
 
 
-def test_page_tables_of_a_pv_guest_keep_their_types(guest: Guest) -> None:
+def test_pv_page_tables_keep_their_types(guest: Guest) -> None:
     types = {1: 0x1, 2: 0x4, 3: 0x9, 4: 0xC}
     for pfn, kind in types.items():
         guest.lib.fake_set_type(guest.handle, pfn, kind)
@@ -113,7 +113,7 @@ def test_page_tables_of_a_pv_guest_keep_their_types(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("kind", [5, 8, 0xE])
-def test_a_type_that_no_record_may_hold_fails_the_epoch(guest: Guest, kind: int) -> None:
+def test_invalid_page_type_fails_epoch(guest: Guest, kind: int) -> None:
     guest.write(3, text(3))
     guest.lib.fake_set_type(guest.handle, 3, kind)
     outcome = guest.pause()
@@ -121,7 +121,7 @@ def test_a_type_that_no_record_may_hold_fails_the_epoch(guest: Guest, kind: int)
     assert set(guest.pending) == {3}
 
 
-def test_an_answer_about_other_pages_fails_the_epoch(guest: Guest) -> None:
+def test_types_reply_for_other_pfns_fails_epoch(guest: Guest) -> None:
     guest.write(3, text(3))
     guest.lib.fake_lie(guest.handle)
     outcome = guest.pause()
@@ -129,20 +129,20 @@ def test_an_answer_about_other_pages_fails_the_epoch(guest: Guest) -> None:
     assert set(guest.pending) == {3}
 
 
-def test_bits_beyond_the_guest_are_not_pages(guest: Guest) -> None:
+def test_dirty_bits_beyond_guest_are_ignored(guest: Guest) -> None:
     guest.lib.fake_swap(guest.handle, NR_PFNS - 1)
-    guest.lib.fake_dirty(guest.handle, NR_PFNS)  # a log is in whole words, and may say anything
+    guest.lib.fake_dirty(guest.handle, NR_PFNS)  # the padding bits of the log's last word are undefined
     outcome = guest.pause()
     assert (outcome.dirty, list(guest.carried)) == (1, [NR_PFNS - 1])
 
 
-def test_final_harvest_brings_what_the_hypervisor_holds_writable(guest: Guest) -> None:
+def test_final_harvest_includes_pages_mapped_by_hypervisor(guest: Guest) -> None:
     guest.lib.fake_hold(guest.handle, 12)
     assert guest.precopy().dirty == 0  # CLEAN must not be FINAL
     assert guest.pause().dirty == 1
 
 
-def test_too_many_stages_nothing_and_closes_nothing(make_guest: Callable[..., Guest]) -> None:
+def test_oversized_dirty_set_stages_and_closes_nothing(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(capacity=10)
     for pfn in range(11):
         guest.write(pfn, text(pfn))
@@ -155,7 +155,7 @@ def test_too_many_stages_nothing_and_closes_nothing(make_guest: Callable[..., Gu
     assert guest.journal() == "SpFR"
 
 
-def test_the_outcome_says_how_long_each_step_took(guest: Guest) -> None:
+def test_result_reports_duration_of_each_step(guest: Guest) -> None:
     guest.write(1, text(1))
     outcome = guest.pause()
     stopped = (
@@ -174,30 +174,30 @@ def test_the_outcome_says_how_long_each_step_took(guest: Guest) -> None:
     assert (outcome.problem, outcome.step) == (None, "")
 
 
-def test_other_threads_run_python_during_a_pause(guest: Guest) -> None:
-    entered, tell = os.pipe()
+def test_pause_releases_gil(guest: Guest) -> None:
+    entered, notify = os.pipe()
     wait, answer = os.pipe()
-    guest.lib.fake_meet(guest.handle, tell, wait)
+    guest.lib.fake_meet(guest.handle, notify, wait)
     thread = threading.Thread(target=lambda: os.write(answer, os.read(entered, 1)))
     thread.start()
-    outcome = guest.pause(suspend_timeout_ns=20 * SECOND)  # in vain, if the GIL were held
+    outcome = guest.pause(suspend_timeout_ns=20 * SECOND)  # would time out if the GIL were held
     if outcome.status:
-        os.write(tell, b"S")
+        os.write(notify, b"S")
     thread.join()
-    for fd in (entered, tell, wait, answer):
+    for fd in (entered, notify, wait, answer):
         os.close(fd)
     assert outcome.status == 0
 
 
 @pytest.mark.parametrize(("outputs", "calls"), [(0, ""), (1, "o"), (2, "oO")])
-def test_outputs_are_closed_in_their_order_when_all_else_is_done(guest: Guest, outputs: int, calls: str) -> None:
+def test_outputs_are_closed_last_and_in_order(guest: Guest, outputs: int, calls: str) -> None:
     for epoch in (1, 2):
         outcome = guest.pause(outputs=guest.outputs[:outputs])
         assert (outcome.status, outcome.closed) == (0, (epoch,) * outputs)
         assert guest.journal() == f"SpFxd{calls}R"
 
 
-def test_an_output_that_fails_to_close_fails_the_pause_and_undoes_no_other(guest: Guest) -> None:
+def test_output_close_failure_fails_pause_without_rollback(guest: Guest) -> None:
     guest.write(1, text(1))
     guest.fail("output", at=2)
     outcome = guest.pause(outputs=guest.outputs)
@@ -206,17 +206,17 @@ def test_an_output_that_fails_to_close_fails_the_pause_and_undoes_no_other(guest
     assert set(guest.pending) == {1}
     assert is_empty(guest.arena)
     guest.heal()
-    assert guest.pause(outputs=guest.outputs).closed == (2, 1)  # 2 covers the 1 that nobody will ack
+    assert guest.pause(outputs=guest.outputs).closed == (2, 1)  # 2 covers epoch 1, which is never acknowledged
     assert staged(guest.arena) == {1: text(1)}
 
 
-def test_only_so_many_outputs_can_be_closed(guest: Guest) -> None:
+def test_too_many_outputs_are_refused(guest: Guest) -> None:
     with pytest.raises(ValueError, match="outputs"):
         guest.pause(outputs=guest.outputs * 5)
     assert guest.journal() == ""
 
 
-def test_context_is_what_the_hypervisor_wrote(guest: Guest) -> None:
+def test_context_is_staged_or_fails_if_too_large(guest: Guest) -> None:
     assert guest.pause().status == 0
     assert bytes(guest.arena.context) == b"\xc7" * 48
     guest.lib.fake_context_length(guest.handle, 5000)  # the arena has 4096
@@ -226,7 +226,7 @@ def test_context_is_what_the_hypervisor_wrote(guest: Guest) -> None:
     assert set(guest.pending) == {1}
 
 
-def test_the_state_of_the_device_model_is_a_part_of_the_epoch(guest: Guest) -> None:
+def test_device_state_is_staged_or_fails_if_too_large(guest: Guest) -> None:
     assert guest.pause().status == 0
     assert not guest.arena.devices, "this guest has no device model"
     room = (1 << 20) - PAGE
@@ -243,7 +243,7 @@ def test_the_state_of_the_device_model_is_a_part_of_the_epoch(guest: Guest) -> N
     assert is_empty(guest.arena)
 
 
-def test_a_guest_that_does_not_stop_is_resumed_all_the_same(guest: Guest) -> None:
+def test_suspend_timeout_still_resumes_guest(guest: Guest) -> None:
     guest.write(1, text(1))
     outcome = guest.pause(suspend_timeout_ns=0)
     assert (outcome.status, outcome.step) == (-errno.ETIMEDOUT, "suspend")
@@ -253,7 +253,7 @@ def test_a_guest_that_does_not_stop_is_resumed_all_the_same(guest: Guest) -> Non
     assert guest.lib.fake_is_dirty(guest.handle, 1), "the log must not have been harvested"
 
 
-def test_a_carried_epoch_is_never_staged_over(guest: Guest) -> None:
+def test_unacknowledged_arena_is_not_overwritten(guest: Guest) -> None:
     guest.write(1, text(1))
     guest.pause()
     guest.write(2, text(2))
@@ -265,7 +265,7 @@ def test_a_carried_epoch_is_never_staged_over(guest: Guest) -> None:
     assert staged(guest.arena) == {1: text(1)}
 
 
-def test_a_guest_that_is_to_stay_is_left_suspended(guest: Guest) -> None:
+def test_keep_suspended_leaves_guest_suspended(guest: Guest) -> None:
     guest.write(5, text(5))
     assert guest.pause(keep_suspended=True).status == 0
     assert guest.lib.fake_suspended(guest.handle)
@@ -275,7 +275,7 @@ def test_a_guest_that_is_to_stay_is_left_suspended(guest: Guest) -> None:
     assert not guest.lib.fake_suspended(guest.handle)
 
 
-def test_a_guest_that_was_to_stay_is_resumed_if_its_pause_fails(guest: Guest) -> None:
+def test_keep_suspended_resumes_guest_after_failure(guest: Guest) -> None:
     guest.write(5, text(5))
     guest.fail("context")
     assert guest.pause(keep_suspended=True).status == -errno.EIO

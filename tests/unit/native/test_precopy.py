@@ -1,4 +1,4 @@
-"""Live rounds: stages while the guest runs."""
+"""Pre-copy iterations stage pages while the guest runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.support.fakes.hypervisor import KEY, NR_PFNS, XTAB, ZERO, Guest, staged, text, words_of
 
 
-def test_rounds_go_on_from_the_cursor_until_nothing_is_left(make_guest: Callable[..., Guest]) -> None:
+def test_iterations_continue_from_cursor_until_clean(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(capacity=300)
     guest.pending.fill()
     for pfn in range(NR_PFNS):
@@ -33,7 +33,7 @@ def test_rounds_go_on_from_the_cursor_until_nothing_is_left(make_guest: Callable
     assert "S" not in guest.journal()
 
 
-def test_a_round_begins_at_its_cursor_and_goes_round(make_guest: Callable[..., Guest]) -> None:
+def test_iteration_starts_at_cursor_and_wraps(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(capacity=3)
     for pfn in (1, 2, 700, 701):
         guest.write(pfn, text(pfn))
@@ -45,7 +45,7 @@ def test_a_round_begins_at_its_cursor_and_goes_round(make_guest: Callable[..., G
     assert list(staged(guest.arena)) == [2]
 
 
-def test_a_round_of_gone_pages_stops_when_their_list_is_full(make_guest: Callable[..., Guest]) -> None:
+def test_iteration_stops_when_unpopulated_list_is_full(make_guest: Callable[..., Guest]) -> None:
     guest = make_guest(capacity=3)
     for pfn in range(100, 108):
         guest.lib.fake_hole(guest.handle, pfn)
@@ -57,29 +57,29 @@ def test_a_round_of_gone_pages_stops_when_their_list_is_full(make_guest: Callabl
     assert gone == [XTAB << 60 | pfn for pfn in range(100, 108)]
 
 
-def test_pages_that_the_other_side_has_are_left_out(guest: Guest) -> None:
+def test_pages_known_to_secondary_are_skipped(guest: Guest) -> None:
     for pfn in (10, 11, 12):
         guest.write(pfn, text(pfn))
     known = bytearray(16 * NR_PFNS)
     known[160:176] = KEY.digest(text(10))
-    known[176:192] = KEY.digest(text(11, 1))  # it has another version of this one
+    known[176:192] = KEY.digest(text(11, 1))  # the secondary has another version
     outcome = guest.precopy(key=KEY, known=known)
     assert (outcome.known, outcome.pages, outcome.remaining) == (1, 2, 0)
     assert staged(guest.arena) == {11: text(11), 12: text(12)}
     guest.carried.clear()
-    guest.write(10, text(10, 2))  # the log is on: a later change shows
+    guest.write(10, text(10, 2))  # the dirty log records a later change
     guest.pause()
     assert staged(guest.arena) == {10: text(10, 2)}
     with pytest.raises((TypeError, BufferError)):
-        guest.precopy(key=KEY, known=bytes(known))  # read-only: it could not be forgotten
+        guest.precopy(key=KEY, known=bytes(known))  # read-only, so entries could not be invalidated
     with pytest.raises(ValueError, match="bytes of digests"):
         guest.precopy(key=KEY, known=known[:-1])
     with pytest.raises(ValueError, match="key"):
         guest.precopy(known=known)
 
 
-def test_a_round_that_finds_everything_known_comes_to_an_end(make_guest: Callable[..., Guest]) -> None:
-    """Such a round stages nothing, so no full arena ends it, and the engine hears nobody while it lasts."""
+def test_iteration_over_known_pages_stops_at_scan_limit(make_guest: Callable[..., Guest]) -> None:
+    """Such an iteration never fills the arena, and the primary serves no requests while it runs."""
     guest = make_guest(capacity=10)
     for pfn in range(NR_PFNS):
         guest.write(pfn, text(pfn))
@@ -94,7 +94,7 @@ def test_a_round_that_finds_everything_known_comes_to_an_end(make_guest: Callabl
 
 
 @pytest.mark.parametrize("between", ["data", "zero", "gone"])
-def test_a_known_page_that_changes_there_and_back_is_sent_both_times(guest: Guest, between: str) -> None:
+def test_known_page_that_changes_and_reverts_is_sent_twice(guest: Guest, between: str) -> None:
     known = bytearray(16 * NR_PFNS)
     known[160:176] = KEY.digest(text(10))
     if between == "gone":
@@ -110,9 +110,9 @@ def test_a_known_page_that_changes_there_and_back_is_sent_both_times(guest: Gues
 
 
 @pytest.mark.parametrize("change", ["swap", "hole"])
-def test_a_frame_that_changes_under_a_round_waits_for_the_next(guest: Guest, change: str) -> None:
-    """The guest balloons between types() and the copy: a hole would be a fault, an old frame a lie. What follows waits,
-    too: on Xen nobody says which frames have changed.
+def test_frame_change_during_iteration_defers_remaining_pages(guest: Guest, change: str) -> None:
+    """The guest balloons between types() and the copy: a hole would fault, and an old frame would give stale data. The
+    following pages are deferred too, because Xen does not report which frames have changed.
     """
     for pfn in (5, 6, 700):
         guest.write(pfn, text(pfn))
@@ -130,9 +130,9 @@ def test_a_frame_that_changes_under_a_round_waits_for_the_next(guest: Guest, cha
 
 
 @pytest.mark.parametrize("change", ["swap", "hole"])
-def test_a_frame_that_changes_before_its_extent_is_reached_waits_too(guest: Guest, change: str) -> None:
-    """One call of types() is about several extents. The change is told when the first of them is looked at, so the
-    second, mapped after it, has the hole and no news of it.
+def test_frame_change_reported_before_its_extent_is_mapped_defers_it(guest: Guest, change: str) -> None:
+    """One types() call covers several extents. The change is reported while the first is processed, so the second is
+    mapped with the hole and without a new report.
     """
     for pfn in (5, 700, 701):
         guest.write(pfn, text(pfn))

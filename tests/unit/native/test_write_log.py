@@ -1,4 +1,4 @@
-"""The recorder of disk writes (csrc/write_log.h): what is in which epoch, and what is known once records are lost."""
+"""The write log (csrc/write_log.h): the assignment of writes to epochs, and region tracking after an overflow."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ DISKS = (8 << 20, 3 << 20)  # bytes
 RING = 2 << 20  # bytes
 
 
-class Mortal(Writer):
-    """A writer that may die."""
+class KillableWriter(Writer):
+    """A writer whose death can be simulated."""
 
     def die_busy(self) -> None:
-        """Leave the memory as a writer does that is killed in the midst of a write."""
+        """Leave the log in the state of a writer that was killed during a write."""
         self.state.busy += 1
 
-    def succeed(self) -> None:
+    def replace_writer(self) -> None:
         """Become the next writer."""
         lib.ck_write_log_replace_writer(self._recorder)
 
 
 @pytest.fixture
-def sides() -> Iterator[tuple[Mortal, WriteLog, int]]:
+def sides() -> Iterator[tuple[KillableWriter, WriteLog, int]]:
     fd, wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
     format_memory(fd, DISKS, RING)
-    writer, engine = Mortal(fd, wanted), WriteLog(fd)
+    writer, engine = KillableWriter(fd, wanted), WriteLog(fd)
     engine.start()
     yield writer, engine, wanted
     engine.close()
@@ -46,7 +46,7 @@ def sides() -> Iterator[tuple[Mortal, WriteLog, int]]:
     os.close(wanted)
 
 
-def test_a_write_belongs_to_the_epoch_that_is_open(sides: tuple[Mortal, WriteLog, int]) -> None:
+def test_write_belongs_to_open_epoch(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, _ = sides
     writer.write(0, 4096, b"one" * 512)
     first = engine.close_epoch()
@@ -57,14 +57,14 @@ def test_a_write_belongs_to_the_epoch_that_is_open(sides: tuple[Mortal, WriteLog
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 0, 8192)]
 
 
-def test_only_the_last_write_to_a_block_is_kept_of_an_epoch(sides: tuple[Mortal, WriteLog, int]) -> None:
+def test_repeated_writes_in_one_epoch_keep_only_last(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, _ = sides
     for turn in range(1000):
         writer.write(0, 0, turn.to_bytes(2, "little") * 2048)
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, (999).to_bytes(2, "little") * 2048)]
 
 
-def test_writes_that_overlap_keep_their_order(sides: tuple[Mortal, WriteLog, int]) -> None:
+def test_overlapping_writes_keep_their_order(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, _ = sides
     written = [(0, 0, b"a" * 4096), (0, 0, b"b" * 8192), (0, 0, b"c" * 4096)]
     for write in written:
@@ -72,9 +72,7 @@ def test_writes_that_overlap_keep_their_order(sides: tuple[Mortal, WriteLog, int
     assert records(engine.take(engine.close_epoch())[0]) == written
 
 
-def test_a_full_ring_asks_for_an_epoch_and_then_loses_records_but_no_region(
-    sides: tuple[Mortal, WriteLog, int],
-) -> None:
+def test_overflow_requests_checkpoint_and_keeps_regions(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, wanted = sides
     before = engine.close_epoch()
     with pytest.raises(BlockingIOError):
@@ -92,7 +90,7 @@ def test_a_full_ring_asks_for_an_epoch_and_then_loses_records_but_no_region(
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 2 << 20, b"y" * 512)]
 
 
-def test_a_new_beginning_within_an_epoch_loses_nothing_that_comes_after_it(sides: tuple[Mortal, WriteLog, int]) -> None:
+def test_restart_within_epoch_keeps_later_writes(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, wanted = sides
     for _ in range(2):
         for at in range(0, 3 << 19, 512 << 10):
@@ -103,19 +101,19 @@ def test_a_new_beginning_within_an_epoch_loses_nothing_that_comes_after_it(sides
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"y" * (512 << 10))]
 
 
-def test_a_writer_that_died_in_the_midst_of_a_write_is_followed_by_another(sides: tuple[Mortal, WriteLog, int]) -> None:
+def test_writer_killed_during_write_can_be_replaced(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, _ = sides
     writer.write(0, 0, b"a" * 4096)
     writer.die_busy()
     with pytest.raises(NativeError, match="is stalled in a write"):
         engine.take(engine.close_epoch())
-    writer.succeed()
+    writer.replace_writer()
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"a" * 4096)]
     writer.write(0, 0, b"b" * 4096)
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"b" * 4096)]
 
 
-def test_records_go_round_the_ring(sides: tuple[Mortal, WriteLog, int]) -> None:
+def test_records_wrap_around_ring(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, _ = sides
     for turn in range(100):
         written = [(turn % 2, each * 4096, bytes([turn]) * (each * 1000 + 1)) for each in range(30)]
@@ -127,7 +125,7 @@ def test_records_go_round_the_ring(sides: tuple[Mortal, WriteLog, int]) -> None:
     assert not engine.lost
 
 
-def test_what_the_standby_has_is_there_for_the_next_engine(sides: tuple[Mortal, WriteLog, int]) -> None:
+def test_synced_epoch_is_stored_in_shared_memory(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     _, engine, _ = sides
     assert engine.synced is None
     assert engine.written_after(1, 0) == [0, 1, 2]
@@ -137,8 +135,8 @@ def test_what_the_standby_has_is_there_for_the_next_engine(sides: tuple[Mortal, 
     assert REGION_BYTES == 1 << 20
 
 
-CUTS = "200"  # either mistake is found within some 50
-# What the program is compiled with, and a change of write_log.c.
+CUTS = "200"  # either planted bug is found within about 50
+# Compiler flags, and a substitution in write_log.c.
 PLANTED = {
     "sound": ((), ("", "")),
     "answered before the epoch's number is read": (("-DANSWER_FIRST",), ("", "")),
@@ -147,8 +145,8 @@ PLANTED = {
 
 
 @pytest.mark.parametrize("planted", PLANTED)
-def test_the_engine_has_what_the_guest_knows_at_each_cut(tmp_path: Path, planted: str) -> None:
-    """tests/support/stress/write_log_stress.c has the guest, a writer that is killed and stopped, and the engine."""
+def test_stress_log_has_every_completed_write_at_each_checkpoint(tmp_path: Path, planted: str) -> None:
+    """tests/support/stress/write_log_stress.c runs a guest, an engine, and a writer that is killed and stopped."""
     root = ROOT
     program, csrc = tmp_path / "sides", root / "checkpointd" / "csrc"
     flags, (sound, wrong) = PLANTED[planted]

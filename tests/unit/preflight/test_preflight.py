@@ -671,8 +671,10 @@ def test_page_at_high_frame_is_refused() -> None:
 
 
 def test_shared_link_warns_for_each_host() -> None:
-    local = result_of(replace(GOOD, peer=replace(PEER, shared_link="heartbeats share eth0")), "link")
-    there = result_of(with_peer(shared_link="heartbeats share eth1"), "peer link")
+    local = result_of(
+        replace(GOOD, peer=replace(PEER, shared_link=Problem("shared-link", "Heartbeats share eth0."))), "link"
+    )
+    there = result_of(with_peer(shared_link=Problem("shared-link", "Heartbeats share eth1.")), "peer link")
     assert local.verdict is there.verdict is Verdict.WARNING
     assert "eth0" in local.message
     assert "eth1" in there.message

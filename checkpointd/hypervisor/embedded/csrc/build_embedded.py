@@ -8,16 +8,16 @@ from pathlib import Path
 from cffi import FFI
 
 HERE = Path(__file__).parent  # relative to the root, as setuptools wants the paths of sources
-PORT = HERE.parents[2] / "csrc"  # the ports, and the hash of sources
+SHARED_DIR = HERE.parents[2] / "csrc"  # the shared interfaces and build helpers
 SHARED = [
-    PORT / name
+    SHARED_DIR / name
     for name in (
         *("hypervisor.h", "output.h", "bitmap.h", "event.h", "clock.h"),
         *("packet_ring.h", "packet_ring.c", "write_log.h", "write_log.c"),
     )
 ]
-tools = runpy.run_path(str(PORT / "source_hash.py"))
-declared = runpy.run_path(str(PORT / "declared.py"))
+tools = runpy.run_path(str(SHARED_DIR / "source_hash.py"))
+declared = runpy.run_path(str(SHARED_DIR / "declared.py"))
 
 
 def headers(*names: str) -> str:
@@ -25,8 +25,8 @@ def headers(*names: str) -> str:
 
 
 ffi = FFI()
-ffi.cdef(declared["table_and_modes"]() + declared["struct"]("ck_output", PORT / "output.h"))
-ffi.cdef(declared["struct"]("ck_packet_ring_state", PORT / "packet_ring.h"))
+ffi.cdef(declared["table_and_modes"]() + declared["struct"]("ck_output", SHARED_DIR / "output.h"))
+ffi.cdef(declared["struct"]("ck_packet_ring_state", SHARED_DIR / "packet_ring.h"))
 ffi.cdef(declared["constants"](headers("control.h", "fault.h", "guest.h")) + declared["types"](headers("fault.h")))
 for name in ("program", "step_result", "disk_request"):
     ffi.cdef(declared["struct"](name, HERE / "guest.h"))
@@ -42,11 +42,11 @@ ffi.cdef(
     };
     struct machine { uint64_t nr_pfns; int fd; uint64_t *populated; ...; };
     struct disk { int fd, memory, wanted; uint64_t blocks; ...; };
-    struct nic { int leaves, waits; ...; };
+    struct nic { int wake_fd, pending_fd; ...; };
     struct host {
         struct machine *machine;
         struct control *control;
-        int control_fd, kick, note, done, failure;
+        int control_fd, kick, notify, done, failure;
         struct nic nic;
         struct disk disk;
         ...;
@@ -65,10 +65,10 @@ ffi.set_source(
     #include "host.h"
     """,
     sources=[str(path) for path in (*tools["sources"](HERE), *SHARED) if path.suffix == ".c"],
-    # Headers and this file reach an sdist, and a change of one a rebuild, only by being named here.
+    # Listed so that they are included in an sdist, and so that a change triggers a rebuild.
     depends=[str(path) for path in (*tools["sources"](HERE), *SHARED) if path.suffix != ".c"],
     include_dirs=[str(HERE)],
-    # Hidden: plain names such as host_new must not meet another library's.
+    # Hidden visibility: unprefixed names such as host_new must not clash with another library's.
     extra_compile_args=[*("-O2", "-std=gnu11", "-Wall", "-Wextra"), *("-fvisibility=hidden", "-D_GNU_SOURCE")],
     extra_link_args=["-pthread"],
 )

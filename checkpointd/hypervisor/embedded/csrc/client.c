@@ -17,26 +17,25 @@
 
 #define NANOSECONDS 1000000000ll
 #define EXTENT_BYTES ((uint64_t)CK_EXTENT_PAGES * CK_PAGE_SIZE)
-#define BATCH_MAX 1024u         /* pfns that one types() takes: Xen's own limit */
+#define BATCH_MAX 1024u         /* pfns per types() call: the same limit as Xen's */
 
-/* A mapping of scattered frames takes a kernel mapping for each run of them, and a process has 65530 of those
- * (vm.max_map_count by default): half for us, half for everybody else in the process. */
+/* Each run of frames takes one kernel mapping, and a process may have 65530 (the default vm.max_map_count). Use
+ * half. */
 #define RUNS_MAX 32768u
 
-/* A host answers within microseconds; one that is silent for this long is stopped or starved, and the engine must
- * not hang with it. */
-#define ANSWER_SECONDS 1
+/* A host replies within microseconds. After this timeout it is stopped or starved, and the engine must not hang too. */
+#define REPLY_TIMEOUT_S 1
 
 struct client {
     struct ck_hypervisor table;
     struct ck_output output;
     struct control *control;
     uint64_t control_bytes;
-    int memory, kick, note, leaves, waits, mapper;
+    int memory, kick, notify, wake_fd, pending_fd, mapper;
     uint32_t tag;               /* of the last request to the mapper */
     struct fault_rules faults;
 
-    /* Extents are mapped at the slots of one reserved range, so that a base address says which slot it is. */
+    /* Extents are mapped into slots of one reserved range, so a base address identifies its slot. */
     uint8_t *range;
     uint32_t nr_slots;
     uint32_t *free_slots;
@@ -60,8 +59,7 @@ int client_hung_up(struct client *client)
     return poll(&fd, 1, 0) > 0;
 }
 
-/* Why a call cannot be served any more: 0, -ESHUTDOWN or -EHOSTDOWN. `ended` is read after the hang-up, since a
- * host writes it before it goes. */
+/* Return 0, -ESHUTDOWN or -EHOSTDOWN. `ended` is read after the hang-up, because the host writes it before exiting. */
 static int gone(struct client *client)
 {
     bool hung_up = client_hung_up(client);
@@ -84,7 +82,7 @@ static int hv_suspend(void *domain, int64_t timeout_ns)
 {
     struct client *client = domain;
     struct control *c = client->control;
-    struct pollfd fds[] = { { .fd = client->note, .events = POLLIN },
+    struct pollfd fds[] = { { .fd = client->notify, .events = POLLIN },
                             { .fd = client->mapper, .events = POLLRDHUP } };
     int64_t deadline = now_ns() + timeout_ns;
 
@@ -108,7 +106,7 @@ static int hv_suspend(void *domain, int64_t timeout_ns)
         }
         struct timespec wait = { left / NANOSECONDS, left % NANOSECONDS };
         if (ppoll(fds, 2, &wait, NULL) > 0 && fds[0].revents)
-            event_drain(client->note);
+            event_drain(client->notify);
     }
     return 0;
 }
@@ -118,7 +116,7 @@ static int hv_resume(void *domain)
     struct client *client = domain;
 
     if (!LOAD(client->control->request))
-        return gone(client); /* it runs, and was asked nothing else */
+        return gone(client); /* running, with no request pending */
     if (fault_pass(&client->faults, FAULT_RESUME) != 0)
         return -EIO;
     STORE(client->control->request, 0);
@@ -182,9 +180,8 @@ static int hv_types(void *domain, uint64_t *pfns, uint32_t count)
     return 0;
 }
 
-/* Ask the host: its status, -ETIMEDOUT, or -EHOSTDOWN if it is going or gone. Replies to requests that were given up
- * are passed over. */
-static int ask(struct client *client, struct mapper_request *request, struct mapper_reply *reply)
+/* Send a mapper request. Returns its status, -ETIMEDOUT or -EHOSTDOWN. Skips late replies to earlier requests. */
+static int mapper_call(struct client *client, struct mapper_request *request, struct mapper_reply *reply)
 {
     ssize_t n;
 
@@ -207,7 +204,7 @@ static uint8_t *slot_base(struct client *client, uint32_t slot)
     return client->range + slot * EXTENT_BYTES;
 }
 
-/* Runs of frames that lie side by side, and holes between them, are one kernel mapping each. */
+/* Each run of contiguous frames, and each hole, takes one kernel mapping. */
 static uint32_t count_runs(const uint32_t *frames, uint32_t count)
 {
     uint32_t runs = 1;
@@ -221,7 +218,7 @@ static uint32_t count_runs(const uint32_t *frames, uint32_t count)
     return runs;
 }
 
-/* Back to reserved, unreadable addresses. */
+/* Make a range reserved and inaccessible again. */
 static int blank(uint8_t *base, uint64_t bytes)
 {
     void *p = mmap(base, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE | MAP_FIXED, -1, 0);
@@ -229,7 +226,7 @@ static int blank(uint8_t *base, uint64_t bytes)
     return p == MAP_FAILED ? -errno : 0;
 }
 
-/* MAP_POPULATE: the page tables are filled now, off the pause, and not by faults in it. */
+/* MAP_POPULATE fills the page tables now, so that the pause takes no faults. */
 static int map_runs(struct client *client, uint8_t *base, const uint32_t *frames, uint32_t count)
 {
     uint32_t next;
@@ -249,17 +246,17 @@ static int map_runs(struct client *client, uint8_t *base, const uint32_t *frames
     return 0;
 }
 
-static int give_back(struct client *client, uint32_t slot)
+static int release_slot(struct client *client, uint32_t slot)
 {
     struct mapper_request request = { .op = MAPPER_UNMAP, .slot = slot };
     struct mapper_reply reply;
     int blanked = blank(slot_base(client, slot), EXTENT_BYTES);
-    int rc = ask(client, &request, &reply);
+    int rc = mapper_call(client, &request, &reply);
 
     if (blanked != 0)
-        return blanked;     /* the slot stays taken: something may still be seen through it */
+        return blanked;     /* keep the slot: it may still map guest pages */
     if (rc == -EHOSTDOWN || rc == -ETIMEDOUT)
-        rc = 0;             /* nothing is seen any more; a host that is gone counts no more, a late one will */
+        rc = 0;             /* unmapped here; a dead host needs no update, and a slow one will process it */
     client->nr_runs -= client->runs[slot];
     client->runs[slot] = 0;
     client->free_slots[client->nr_free++] = slot;
@@ -277,10 +274,9 @@ static int hv_map(void *domain, uint64_t first_pfn, uint32_t count, void **base)
     if (client->nr_free == 0)
         return -ENOSPC;
     uint32_t slot = request.slot = client->free_slots[client->nr_free - 1];
-    int rc = ask(client, &request, &reply);
+    int rc = mapper_call(client, &request, &reply);
     if (rc == -ETIMEDOUT) {
-        /* The host will still map the extent. The order to unmap follows at once, so the slot is free again before
-         * its next use. */
+        /* The host will still map the extent. Queue an unmap request, so that the slot is free before its next use. */
         struct mapper_request undo = { .op = MAPPER_UNMAP, .slot = slot, .tag = ++client->tag };
         if (send(client->mapper, &undo, sizeof undo, MSG_NOSIGNAL) != sizeof undo)
             rc = -EHOSTDOWN;
@@ -294,7 +290,7 @@ static int hv_map(void *domain, uint64_t first_pfn, uint32_t count, void **base)
     client->nr_runs += client->runs[slot];
     rc = client->nr_runs > RUNS_MAX ? -ENOSPC : map_runs(client, slot_base(client, slot), reply.frames, count);
     if (rc != 0) {
-        give_back(client, slot);
+        release_slot(client, slot);
         return rc;
     }
     *base = slot_base(client, slot);
@@ -306,16 +302,16 @@ static int hv_unmap(void *domain, void *base, uint32_t count)
     struct client *client = domain;
     uint64_t offset = (uint64_t)((uint8_t *)base - client->range);
 
-    (void)count;    /* the slot knows */
+    (void)count;    /* implied by the slot */
     if (fault_pass(&client->faults, FAULT_UNMAP) != 0)
         return -EIO;
     if ((uint8_t *)base < client->range || offset % EXTENT_BYTES || offset / EXTENT_BYTES >= client->nr_slots
         || client->runs[offset / EXTENT_BYTES] == 0)
         return -EINVAL;
-    return give_back(client, (uint32_t)(offset / EXTENT_BYTES));
+    return release_slot(client, (uint32_t)(offset / EXTENT_BYTES));
 }
 
-/* Copy a part of the state that the host has written before it said that the guest is suspended. */
+/* Copy state that the host wrote before it reported the suspend. */
 static int64_t copy_state(struct client *client, const uint8_t *state, uint32_t bytes, uint8_t *buffer,
                           uint64_t capacity)
 {
@@ -359,10 +355,9 @@ static int output_close(void *self, uint64_t *closed)
     return 0;
 }
 
-/* ---- building ---- */
+/* ---- setup and teardown ---- */
 
-struct client *client_new(int memory_fd, int control_fd, int kick, int note, int leaves, int waits,
-                          int mapper)
+struct client *client_new(int memory_fd, int control_fd, int kick, int notify, int wake_fd, int pending_fd, int mapper)
 {
     struct client *client = calloc(1, sizeof *client);
     uint64_t nr_pfns = 0;
@@ -404,12 +399,12 @@ struct client *client_new(int memory_fd, int control_fd, int kick, int note, int
         client->free_slots[client->nr_free++] = slot;
     client->memory = memory_fd;
     client->kick = kick;
-    client->note = note;
-    client->leaves = leaves;
-    client->waits = waits;
+    client->notify = notify;
+    client->wake_fd = wake_fd;
+    client->pending_fd = pending_fd;
     client->mapper = mapper;
-    struct timeval patience = { .tv_sec = ANSWER_SECONDS };
-    setsockopt(mapper, SOL_SOCKET, SO_RCVTIMEO, &patience, sizeof patience);
+    struct timeval timeout = { .tv_sec = REPLY_TIMEOUT_S };
+    setsockopt(mapper, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
     close(control_fd);
     client->table = (struct ck_hypervisor){
         .abi = CK_HYPERVISOR_ABI, .size = sizeof client->table, .domain = client,
@@ -427,9 +422,9 @@ void client_free(struct client *client)
     munmap(client->control, client->control_bytes);
     close(client->memory);
     close(client->kick);
-    close(client->note);
-    close(client->leaves);
-    close(client->waits);
+    close(client->notify);
+    close(client->wake_fd);
+    close(client->pending_fd);
     close(client->mapper);
     free(client->free_slots);
     free(client->runs);
@@ -456,7 +451,7 @@ int client_add_fault(struct client *client, const struct fault_rule *rule)
     return fault_add(&client->faults, rule);
 }
 
-void client_hold(struct client *client)
+void client_plug(struct client *client)
 {
     ck_packet_ring_plug(&client->control->output);
 }
@@ -464,16 +459,16 @@ void client_hold(struct client *client)
 void client_release(struct client *client, uint64_t closed)
 {
     ck_packet_ring_release(&client->control->output, closed);
-    event_signal(client->leaves);
+    event_signal(client->wake_fd);
 }
 
-void client_open_output(struct client *client)
+void client_unplug(struct client *client)
 {
     ck_packet_ring_unplug(&client->control->output);
-    event_signal(client->leaves);
+    event_signal(client->wake_fd);
 }
 
-int client_waits(const struct client *client)
+int client_pending_fd(const struct client *client)
 {
-    return client->waits;
+    return client->pending_fd;
 }

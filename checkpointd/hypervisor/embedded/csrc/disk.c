@@ -13,18 +13,18 @@
 #include "control.h"
 
 #define NANOSECONDS 1000000000ll
-#define RING (2ull << 20)           /* bytes of records; small, so that tests fill it */
-/* How long a write waits for room in the ring before records are lost. The epoch that makes room is acked within some
- * 10 ms. If the standby is gone, the guest should hardly feel it. */
-#define PATIENCE_NS 500000000ll     /* 0.5 s */
+#define RING (2ull << 20)           /* bytes; small, so that tests can fill it */
+/* How long a write waits for space before the log overflows. The ack that frees space normally arrives within about
+ * 10 ms. The loss of the secondary should hardly affect the guest. */
+#define LOG_TIMEOUT_NS 500000000ll     /* 0.5 s */
 #define WRITE_START_S 1             /* s; the longest delay expected between two system calls of the disk thread */
-#define PIECE (64u << 10)           /* bytes of a copy that are recorded at a time */
-#define PIECES 4u                   /* recorded in a row: the guest's next write waits for them, less than 1 ms */
-#define COPY_NAP_NS 1000000ll       /* 1 ms between two looks whether a copy may go on; a write ends the nap */
+#define PIECE (64u << 10)           /* bytes copied at a time */
+#define PIECES 4u                   /* copied consecutively; they delay the guest's next write by less than 1 ms */
+#define COPY_POLL_NS 1000000ll       /* 1 ms between checks whether a copy may continue; a write ends the wait */
 
-/* ---- the recorder's memory ---- */
+/* ---- the write log ---- */
 
-int disk_memory(int fd, uint64_t bytes)
+int disk_format_log(int fd, uint64_t bytes)
 {
     return ck_write_log_format(fd, &bytes, 1, RING);
 }
@@ -47,12 +47,12 @@ static bool zero(const void *data, uint64_t bytes)
 }
 
 /* Put the era of a batch's regions on stable storage. */
-static int write_intent(struct disk *disk, const struct disk_order *orders, uint32_t nr, uint32_t era)
+static int write_intent(struct disk *disk, const struct disk_io *writes, uint32_t nr, uint32_t era)
 {
     bool changed = false;
 
     for (uint32_t i = 0; i < nr; i++) {
-        uint64_t region = orders[i].block * DISK_BLOCK / CK_REGION_BYTES;
+        uint64_t region = writes[i].block * DISK_BLOCK / CK_REGION_BYTES;
 
         if (disk->eras[region] == era)
             continue;
@@ -89,16 +89,16 @@ static int write_block(const struct disk *disk, const void *data, uint64_t offse
     return touch_era_map(disk, 0);
 }
 
-/* Bring one batch to the disk. Recorded first: what the guest knows to be written is in the record. */
-static int write_batch(struct disk *disk, const struct disk_order *orders, uint32_t nr)
+/* Write one batch. Each block is logged first, so that every completed write is in the log. */
+static int write_batch(struct disk *disk, const struct disk_io *writes, uint32_t nr)
 {
     for (uint32_t i = 0; i < nr; i++) {
-        uint64_t offset = orders[i].block * DISK_BLOCK;
+        uint64_t offset = writes[i].block * DISK_BLOCK;
 
         fault_pass(disk->faults, FAULT_DISK_STAMP);
-        ck_write_log_put(disk->recorder, 0, offset, DISK_BLOCK, orders[i].data, PATIENCE_NS);
+        ck_write_log_put(disk->wlog, 0, offset, DISK_BLOCK, writes[i].data, LOG_TIMEOUT_NS);
         fault_pass(disk->faults, FAULT_DISK_RECORDED);
-        int rc = write_block(disk, orders[i].data, offset);
+        int rc = write_block(disk, writes[i].data, offset);
         if (rc != 0)
             return rc;
         fault_pass(disk->faults, FAULT_DISK_WRITTEN);
@@ -116,8 +116,7 @@ static uint64_t end_of_region(const struct disk *disk, uint64_t offset)
     return end < size_of(disk) ? end : size_of(disk);
 }
 
-/* Say how much the copy has left, and go on with the region that it is in, or the first one that it has to have. The lock
- * is held. */
+/* Update the copy's progress, and continue with the current region or the first requested one. The lock is held. */
 static void find_region(struct disk *disk)
 {
     uint64_t left = 0, next = size_of(disk);
@@ -129,24 +128,25 @@ static void find_region(struct disk *disk)
         bool begun = disk->copied > at && disk->copied < end;
 
         if (left == 0)
-            STORE(ck_write_log_state(disk->recorder)->copy_from, at / CK_REGION_BYTES);
+            STORE(ck_write_log_state(disk->wlog)->copy_from, at / CK_REGION_BYTES);
         if (begun || left == 0)
             next = begun ? disk->copied : at;
         left += end - (begun ? disk->copied : at);
     }
     disk->copied = next;
-    STORE(ck_write_log_state(disk->recorder)->copy_left, left);
+    STORE(ck_write_log_state(disk->wlog)->copy_left, left);
 }
 
-/* A copy leaves a quarter of the ring to the guest's writes. Only this thread takes room, so there is no less later. */
+/* A copy leaves a quarter of the ring for the guest's writes. Only this thread uses space, so the result stays
+ * valid. */
 static bool copy_allowance(const struct disk *disk)
 {
-    const struct ck_write_log_state *state = ck_write_log_state(disk->recorder);
+    const struct ck_write_log_state *state = ck_write_log_state(disk->wlog);
 
     return state->copy_left > LOAD(state->copy_stop) && state->head - LOAD(state->tail) + 3 * PIECE < RING / 4 * 3;
 }
 
-/* Record a piece of the copy. The lock is held, except while this reads and records. */
+/* Log one piece of the copy. The lock is held, except during the I/O. */
 static int copy_piece(struct disk *disk)
 {
     uint8_t data[PIECE];
@@ -159,7 +159,7 @@ static int copy_piece(struct disk *disk)
     fault_pass(disk->faults, FAULT_DISK_COPY);
     ssize_t n = pread(disk->fd, data, bytes, (off_t)at);
     if (n == (ssize_t)bytes)
-        ck_write_log_put(disk->recorder, 0, at, bytes, zero(data, bytes) ? NULL : data, 0);
+        ck_write_log_put(disk->wlog, 0, at, bytes, zero(data, bytes) ? NULL : data, 0);
     else
         rc = n < 0 ? -errno : -EIO;
     pthread_mutex_lock(&disk->lock);
@@ -172,32 +172,32 @@ static int copy_piece(struct disk *disk)
     return rc;
 }
 
-static void nap(struct disk *disk)
+static void wait_briefly(struct disk *disk)
 {
     struct timespec until;
 
     clock_gettime(CLOCK_REALTIME, &until);
-    until.tv_nsec += COPY_NAP_NS;
+    until.tv_nsec += COPY_POLL_NS;
     until.tv_sec += until.tv_nsec / NANOSECONDS;
     until.tv_nsec %= NANOSECONDS;
     pthread_cond_timedwait(&disk->changed, &disk->lock, &until);
 }
 
-/* Bring all that is queued to the disk, and tell the guest's host. The lock is held, except while this writes. */
+/* Write all queued requests, and wake the guest thread. The lock is held, except during the I/O. */
 static int write_queued(struct disk *disk)
 {
-    struct disk_order orders[DISK_SLOTS];
+    struct disk_io writes[DISK_SLOTS];
     uint32_t nr = disk->nr_busy = disk->nr_queued, era = disk->era;
 
-    memcpy(orders, disk->queued, nr * sizeof *orders);
+    memcpy(writes, disk->queued, nr * sizeof *writes);
     disk->nr_queued = 0;
     pthread_mutex_unlock(&disk->lock);
-    int rc = write_intent(disk, orders, nr, era);
+    int rc = write_intent(disk, writes, nr, era);
     if (rc == 0)
-        rc = write_batch(disk, orders, nr);
+        rc = write_batch(disk, writes, nr);
     pthread_mutex_lock(&disk->lock);
     for (uint32_t i = 0; i < nr && rc == 0; i++)
-        disk->done[disk->nr_done++] = orders[i].slot;
+        disk->done[disk->nr_done++] = writes[i].slot;
     disk->nr_busy = 0;
     disk->batches++;
     pthread_cond_broadcast(&disk->changed);
@@ -207,10 +207,10 @@ static int write_queued(struct disk *disk)
 
 static bool copies(const struct disk *disk)
 {
-    return disk->copied < size_of(disk) && !LOAD(ck_write_log_state(disk->recorder)->lost);
+    return disk->copied < size_of(disk) && !LOAD(ck_write_log_state(disk->wlog)->lost);
 }
 
-/* Record some pieces of the copy, as far as they may come now. False: none. The lock is held. */
+/* Log up to PIECES pieces of the copy, if allowed. False: none. The lock is held. */
 static bool copy_some(struct disk *disk, int *rc)
 {
     uint32_t done = 0;
@@ -222,7 +222,7 @@ static bool copy_some(struct disk *disk, int *rc)
     return done > 0;
 }
 
-/* The guest's writes come first. Some pieces of a copy follow each batch, because a guest may write without pause. */
+/* The guest's writes have priority. A few pieces of the copy follow each batch, so that it cannot starve. */
 static void *run_disk(void *argument)
 {
     struct disk *disk = argument;
@@ -235,7 +235,7 @@ static void *run_disk(void *argument)
         if (copy_some(disk, &rc) || rc != 0 || disk->nr_queued || disk->stopping)
             continue;
         if (copies(disk))
-            nap(disk);
+            wait_briefly(disk);
         else
             pthread_cond_wait(&disk->changed, &disk->lock);
     }
@@ -255,8 +255,10 @@ int disk_init(struct disk *disk, uint64_t bytes, int fd, int memory, int era_map
     disk->wants = calloc(bytes / CK_REGION_BYTES + 1, sizeof *disk->wants);
     disk->eras = calloc(bytes / CK_REGION_BYTES + 1, sizeof *disk->eras);
     disk->wanted = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    int rc = disk->wants && disk->eras && disk->wanted >= 0 ? ck_write_log_map(memory, disk->wanted, &disk->recorder) : -ENOMEM;
-    if (rc != 0) {      /* the end of this process, which frees the rest (host.py) */
+    int rc = -ENOMEM;
+    if (disk->wants && disk->eras && disk->wanted >= 0)
+        rc = ck_write_log_map(memory, disk->wanted, &disk->wlog);
+    if (rc != 0) {      /* the process exits, which frees the rest (host.py) */
         disk->wanted = -1;
         return rc;
     }
@@ -281,7 +283,7 @@ int disk_start(struct disk *disk)
     return -rc;
 }
 
-int disk_settle(struct disk *disk)
+int disk_drain(struct disk *disk)
 {
     if (!disk->running)
         return 0;
@@ -304,7 +306,7 @@ void disk_stop(struct disk *disk)
         pthread_mutex_unlock(&disk->lock);
         pthread_join(disk->thread, NULL);
     }
-    ck_write_log_free(disk->recorder);
+    ck_write_log_free(disk->wlog);
     free(disk->wants);
     free(disk->eras);
     close(disk->era_map);
@@ -316,7 +318,7 @@ void disk_stop(struct disk *disk)
 void disk_submit(struct disk *disk, uint32_t slot, uint64_t block, const void *data)
 {
     pthread_mutex_lock(&disk->lock);
-    disk->queued[disk->nr_queued++] = (struct disk_order){ slot, block, data };
+    disk->queued[disk->nr_queued++] = (struct disk_io){ slot, block, data };
     pthread_cond_broadcast(&disk->changed);
     pthread_mutex_unlock(&disk->lock);
 }
@@ -374,7 +376,7 @@ void disk_watch(struct disk *disk)
     pthread_mutex_lock(&disk->lock);
     await_batch(disk);
     disk->copies++;
-    disk->copied = size_of(disk);   /* records of the region that the copy is in may be lost */
+    disk->copied = size_of(disk);   /* the records of the current region may have been lost */
     find_region(disk);
     pthread_cond_broadcast(&disk->changed);
     pthread_mutex_unlock(&disk->lock);
@@ -395,7 +397,7 @@ void disk_detach(struct disk *disk)
 {
     if (!disk->blocks)
         return;
-    ck_write_log_stop(disk->recorder);
+    ck_write_log_stop(disk->wlog);
     pthread_mutex_lock(&disk->lock);
     disk->copies++;
     memset(disk->wants, 0, (size_of(disk) / CK_REGION_BYTES + 1) * sizeof *disk->wants);

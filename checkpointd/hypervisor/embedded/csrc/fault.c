@@ -14,7 +14,7 @@ static int act(const struct fault_rule *rule)
         if (rule->action[i] == FAULT_KILL)
             kill(rule->pid[i], SIGKILL);
         else if (rule->action[i] == FAULT_STOP)
-            raise(SIGSTOP);     /* by this thread: another one would take it later, with this one past the point */
+            raise(SIGSTOP);     /* in this thread, so that it cannot run past the failpoint */
         else
             rc = -EIO;
     }

@@ -1,13 +1,13 @@
 /*
- * Fault injection in C: what checkpointd/util/failpoints.py is for Python. Rules are parsed there and handed over;
- * with none, a point costs one comparison. Each point is passed by one thread only, so a rule needs no lock.
+ * Failpoints in C. util/failpoints.py parses the rules. Without rules, a failpoint costs one comparison. Each failpoint
+ * is reached by one thread only, so rules need no lock.
  */
 #ifndef EMBEDDED_FAULT_H
 #define EMBEDDED_FAULT_H
 
 #include <stdint.h>
 
-/* The engine's points are the functions of struct ck_hypervisor, in its order; then come the host's. */
+/* The engine's failpoints follow the order of struct ck_hypervisor. The host's come after them. */
 enum fault_point {
     FAULT_SUSPEND, FAULT_RESUME, FAULT_HARVEST, FAULT_P2M_CHANGES, FAULT_TYPES, FAULT_MAP, FAULT_UNMAP,
     FAULT_CONTEXT, FAULT_DEVICES, FAULT_OUTPUT_CLOSE,
@@ -17,17 +17,17 @@ enum fault_point {
 
 enum fault_action { FAULT_KILL = 1, FAULT_STOP, FAULT_FAIL };
 
-#define FAULT_ACTIONS 4     /* of one rule */
-#define FAULT_RULES 32      /* of one process */
+#define FAULT_ACTIONS 4     /* per rule */
+#define FAULT_RULES 32      /* per process */
 
 struct fault_rule {
     uint32_t point;         /* enum fault_point */
-    uint32_t at;            /* acts at this passage, counted from 1 */
-    uint32_t again;         /* and at every later one */
+    uint32_t at;            /* triggers on this hit, counted from 1 */
+    uint32_t again;         /* and on every later hit */
     uint32_t passed;
     uint32_t nr_actions;
     uint32_t action[FAULT_ACTIONS];
-    int32_t pid[FAULT_ACTIONS];     /* whom to kill or stop */
+    int32_t pid[FAULT_ACTIONS];     /* the process to kill or stop */
 };
 
 struct fault_rules {
@@ -35,10 +35,10 @@ struct fault_rules {
     struct fault_rule rule[FAULT_RULES];
 };
 
-/* -ENOSPC: there are FAULT_RULES of them. */
+/* -ENOSPC if there are FAULT_RULES rules already. */
 int fault_add(struct fault_rules *rules, const struct fault_rule *rule);
 
-/* Pass a point: 0, or -EIO if a rule says `fail`. */
+/* Hit a failpoint. Returns 0, or -EIO if a rule's action is `fail`. */
 int fault_pass(struct fault_rules *rules, enum fault_point point);
 
 #endif

@@ -8,11 +8,11 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define DIRTY_RATE 10u          /* rewrites a second where none is given */
-#define LINE 64u                /* bytes that one step of either writes: a cache line */
-/* What `compute` does before each step: some 25 us, so that 2,000 of them are an epoch of 50 ms. */
+#define DIRTY_RATE 10u          /* default rewrites per second */
+#define LINE 64u                /* bytes written per step: a cache line */
+/* The work before each step of `compute`: about 25 us, so 2,000 steps fill an epoch of 50 ms. */
 #define COMPUTE_ROUNDS 5000u
-#define COMPUTE_STEPS 1000000u  /* a second that are due: more than there is time for, so that it never rests */
+#define COMPUTE_STEPS 1000000u  /* steps due per second: more than can run, so the guest is never idle */
 
 bool program_parse(const char *text, struct program *program)
 {
@@ -163,16 +163,14 @@ static bool parse_request(const char *text, uint32_t bytes, struct request *requ
     return true;
 }
 
-static void reply(const struct request *request, uint64_t step, const char *rest,
-                  struct step_result *result)
+static void reply(const struct request *request, uint64_t step, const char *rest, struct step_result *result)
 {
     result->reply_bytes = (uint32_t)snprintf((char *)result->reply, REPLY_MAX, "%s %llu %llu %s",
                                              request->id, (unsigned long long)request->seq,
                                              (unsigned long long)step, rest);
 }
 
-void reply_error(const struct request *request, uint64_t step, const char *text,
-                 struct step_result *result)
+void reply_error(const struct request *request, uint64_t step, const char *text, struct step_result *result)
 {
     char rest[TOKEN_MAX];
 
@@ -211,9 +209,8 @@ static void datagram_step(struct machine *m, uint64_t step, const void *input, u
     }
 }
 
-/* The order may name pages that cannot be moved (twice the same, already there): they are passed over. */
-static void balloon_step(struct machine *m, bool in, const uint8_t *input, uint32_t bytes,
-                         struct step_result *result)
+/* Pages that cannot be moved, such as duplicates, are skipped. */
+static void balloon_step(struct machine *m, bool in, const uint8_t *input, uint32_t bytes, struct step_result *result)
 {
     for (uint32_t at = 0; at + 4 <= bytes; at += 4) {
         uint32_t pfn;
@@ -226,16 +223,15 @@ static void balloon_step(struct machine *m, bool in, const uint8_t *input, uint3
     }
 }
 
-/* Write to the device and read its answer, which depends on all that was ever written to it. So a guest that goes on
- * with a device of another moment has another RAM from its next step on. */
-static uint64_t ask_device(struct machine *m, uint64_t value)
+/* Write to the device and read its reply, which depends on all earlier writes. A guest that is restored with the wrong
+ * device state therefore has different RAM from its next step on. */
+static uint64_t access_device(struct machine *m, uint64_t value)
 {
     m->device = guest_mix(m->device ^ value);
     return m->device;
 }
 
-int guest_step(struct machine *m, enum step_kind kind, const void *input, uint32_t bytes,
-               struct step_result *result)
+int guest_step(struct machine *m, enum step_kind kind, const void *input, uint32_t bytes, struct step_result *result)
 {
     const struct guest_header *header = guest_header(m);
 
@@ -277,7 +273,7 @@ int guest_step(struct machine *m, enum step_kind kind, const void *input, uint32
     }
     GUEST_SET(m, ballooned, ballooned);
     GUEST_SET(m, step, step);
-    GUEST_SET(m, answer, ask_device(m, step));
+    GUEST_SET(m, answer, access_device(m, step));
     return rc;
 }
 
@@ -308,8 +304,8 @@ bool guest_may_balloon(const struct machine *m, uint64_t pfn)
 #define REC_TYPE_X86_TSC_INFO 0x08u
 #define REC_TYPE_HVM_CONTEXT 0x09u
 
-/* The records' layouts are Xen's (libxc migration stream, X86_TSC_INFO and HVM_CONTEXT); what is inside the
- * HVM context is the hypervisor's own. Little endian, as all we run on. domain.py reads it back. */
+/* The record layouts are Xen's (libxc migration stream, X86_TSC_INFO and HVM_CONTEXT). The content of the HVM context
+ * is specific to this hypervisor. Little endian. records.py parses it. */
 struct tail {
     struct { uint32_t type, length; uint32_t mode, khz; uint64_t nsec; uint32_t incarnation, reserved; } tsc;
     struct {
@@ -343,7 +339,7 @@ int64_t guest_context(const struct machine *m, uint8_t *buffer, uint64_t capacit
 
 /* ---- the device ---- */
 
-/* The record's layout is libxl's (libxl migration stream, EMULATOR_CONTEXT); its data is our own. */
+/* The record layout is libxl's (EMULATOR_CONTEXT); the data is specific to this hypervisor. */
 struct device_record { uint32_t type, length, emulator, index; uint64_t value; };
 
 static const struct device_record no_device = {
@@ -361,7 +357,7 @@ int64_t guest_devices(const struct machine *m, uint8_t *buffer, uint64_t capacit
     return sizeof record;
 }
 
-int guest_take_devices(struct machine *m, const uint8_t *bytes, uint64_t length)
+int guest_load_devices(struct machine *m, const uint8_t *bytes, uint64_t length)
 {
     struct device_record record = no_device;
 

@@ -1,9 +1,9 @@
 /*
- * The guest: a program whose every act is one step, and whose whole state is its RAM and one device.
+ * The guest: a deterministic program that runs in steps. Its entire state is its RAM and one device.
  *
- * A step is a function of these and of its input, if it has one (a datagram, or an order to the balloon
- * driver): no clock, no randomness, no other memory. The number of the last step lies in RAM. So the same
- * input at the same steps gives the same RAM, bit for bit, on any host: that is what replay compares with.
+ * A step is a function of that state and of an optional input, such as a datagram or a balloon request. It uses no
+ * clock, randomness or other memory, and the step counter is in RAM. The same inputs at the same steps therefore
+ * produce identical RAM on any host, which replay relies on.
  */
 #ifndef EMBEDDED_GUEST_H
 #define EMBEDDED_GUEST_H
@@ -13,82 +13,81 @@
 #include "machine.h"
 
 enum step_kind {
-    STEP_TICK,          /* no input; only programs that run by themselves */
+    STEP_TICK,          /* no input; only for programs that run continuously */
     STEP_DATAGRAM,      /* input: the datagram */
-    STEP_BALLOON_OUT,   /* input: u32 pfns to give back */
-    STEP_BALLOON_IN,    /* input: u32 pfns to get memory behind */
+    STEP_BALLOON_OUT,   /* input: u32 pfns to release */
+    STEP_BALLOON_IN,    /* input: u32 pfns to populate */
     STEP_DISK_READ,     /* input: struct disk_block. At boot the guest reads its disk, block after block */
-    STEP_DISK_DONE,     /* input: u32 slot, whose block is on the disk and outlives a power cut */
+    STEP_DISK_DONE,     /* input: u32 slot, whose block is now durable */
 };
 
-#define DATAGRAM_MAX 1472u  /* bytes: what fits an Ethernet frame; a longer one is cut and answered "bad" */
-#define REPLY_MAX 448u      /* bytes; the longest answer takes about 310 */
+#define DATAGRAM_MAX 1472u  /* bytes: fits an Ethernet frame; a longer one is truncated and rejected */
+#define REPLY_MAX 448u      /* bytes; the longest reply takes about 310 */
 #define PROGRAM_MAX 64u     /* bytes of the program's name in RAM, with its NUL */
 #define TOKEN_MAX 64u       /* bytes of a client's id, a verb or a key, with its NUL */
 
 struct step_result {
-    uint32_t reply_bytes;   /* 0: no answer */
-    uint32_t end;           /* enum end_reason: the guest did this to itself */
+    uint32_t reply_bytes;   /* 0: no reply */
+    uint32_t end;           /* enum end_reason, if the guest has shut down or crashed */
     uint32_t changed;       /* pages that a balloon step moved */
-    uint32_t written;       /* 1 + slot of the request that the step gave to the disk; 0: none */
+    uint32_t written;       /* 1 + slot of the disk request that the step issued; 0: none */
     uint8_t reply[REPLY_MAX];
 };
 
-/* What "kv", "dirty:PAGES@RATE", "disk:BLOCKS@RATE" and "compute:PAGES" mean. */
+/* A parsed "kv", "dirty:PAGES@RATE", "disk:BLOCKS@RATE" or "compute:PAGES". */
 struct program {
     uint32_t kind;          /* enum program_kind */
-    uint32_t rate;          /* rewrites of each page or block a second; the host's business, not the guest's */
+    uint32_t rate;          /* rewrites of each page or block per second; applied by the host */
     uint64_t pages;         /* or blocks */
 };
 enum program_kind { PROGRAM_KV, PROGRAM_DIRTY, PROGRAM_COMPUTE, PROGRAM_DISK };
 
-/* Computing that the program `compute` does between its steps: nothing that is in RAM, so that replay can do without,
- * and that the log_lock, which a step holds, is not held for. */
+/* The work that the program `compute` does between steps. It does not affect RAM, so replay skips it and it runs
+ * without log_lock. */
 uint64_t guest_compute(uint64_t x);
-/* A function whose values look random, and never repeat. */
+/* A bijective pseudorandom function. */
 uint64_t guest_mix(uint64_t x);
 
-/* False: not a program. RATE is 10 where it is not said. */
+/* False: invalid program. RATE defaults to 10. */
 bool program_parse(const char *text, struct program *program);
 
-/* Lay out fresh RAM of a guest whose disk has so many blocks; 0: it has none. -EINVAL: no such program; -ENOMEM: too
- * few pages for it; -ENXIO: its disk is too small. */
+/* Initialise the RAM of a new guest. `disk_blocks` 0: no disk. -EINVAL: invalid program; -ENOMEM: too few pages for it;
+ * -ENXIO: the disk is too small. */
 int guest_boot(struct machine *m, const char *program, const uint8_t uuid[16], uint64_t disk_blocks);
 
-/* Run one step; the machine's log_lock must be held if it has one. -EINVAL: the RAM is no guest's. */
-int guest_step(struct machine *m, enum step_kind kind, const void *input, uint32_t bytes,
-               struct step_result *result);
+/* Run one step. The machine's log_lock must be held if it has one. -EINVAL: the RAM holds no guest. */
+int guest_step(struct machine *m, enum step_kind kind, const void *input, uint32_t bytes, struct step_result *result);
 
 /* Run `count` steps without input, until one ends the guest. For replay. */
 int guest_ticks(struct machine *m, uint64_t count);
 
 uint64_t guest_step_number(const struct machine *m);
 
-/* Whether the balloon driver may give this page back: not what the program keeps its state in. */
+/* Whether the balloon driver may release this page, because it holds no program state. */
 bool guest_may_balloon(const struct machine *m, uint64_t pfn);
 
-/* ---- the disk, as its host sees it ---- */
+/* ---- the disk, for the host ---- */
 
 #define DISK_BLOCK CK_PAGE_SIZE     /* bytes; what a guest reads and writes at a time */
 #define DISK_SLOTS 16u              /* requests in flight at most */
 
-/* A write that the guest has asked for. It lies in RAM with its data until the guest learns that it is done, so whoever
- * starts the guest from a replica can issue it again. */
+/* A write that the guest has issued. It stays in RAM with its data until it completes, so that a host that starts the
+ * guest from a replica can reissue it. */
 struct disk_request {
-    uint64_t number;        /* grows from request to request; 0: the slot is free */
+    uint64_t number;        /* increasing; 0: the slot is free */
     uint64_t block;
-    /* kv: the request that is answered then, and the place of its value in the block. */
+    /* kv: the request to answer on completion, and the offset of its value in the block. */
     char client[TOKEN_MAX];
     uint64_t seq, offset;
 };
 
-/* The input of STEP_DISK_READ. Blocks of zeros are passed over. */
+/* The input of STEP_DISK_READ. Zero blocks are skipped. */
 struct disk_block {
-    uint64_t block;         /* the disk's number of blocks: nothing more is on it, and no data follows */
+    uint64_t block;         /* the disk's number of blocks marks the end; no data follows then */
     uint8_t data[DISK_BLOCK];
 };
 
-/* The next block that the guest has to read before anything else; the disk's number of blocks once it has read all. */
+/* The next block that the guest must read at boot; the disk's number of blocks when it has finished. */
 uint64_t guest_disk_unread(const struct machine *m);
 /* The request in this slot; NULL: none is in flight there. `*data` is its block, and does not move. */
 const struct disk_request *guest_disk_request(const struct machine *m, uint32_t slot, const void **data);
@@ -98,9 +97,9 @@ int64_t guest_context(const struct machine *m, uint8_t *buffer, uint64_t capacit
 
 /* The state of the machine's device, as the record EMULATOR_CONTEXT: bytes written, or -ENOSPC. */
 int64_t guest_devices(const struct machine *m, uint8_t *buffer, uint64_t capacity);
-/* Give the device the state that guest_devices() has written, or, with `bytes` 0, the one that it has when the machine
- * is switched on. -EINVAL: it is no such state. -ESTALE: it is of another step than the RAM. */
-int guest_take_devices(struct machine *m, const uint8_t *record, uint64_t bytes);
+/* Load the device state that guest_devices() wrote; with `bytes` 0, the power-on state. -EINVAL: invalid record.
+ * -ESTALE: it belongs to another step than the RAM. */
+int guest_load_devices(struct machine *m, const uint8_t *record, uint64_t bytes);
 
 /* ---- between guest.c, the disk's driver and the programs ---- */
 
@@ -122,9 +121,9 @@ struct guest_header {
     uint64_t disk_blocks;   /* 0: no disk */
     uint64_t disk_read;     /* blocks before this one were read since the boot */
     uint64_t disk_table;    /* kv, disk: the page of its requests, before those of their data */
-    uint64_t disk_number;   /* the last request's; a boot from the same disk goes on from it */
-    uint64_t disk_stride;   /* how far apart the blocks are that the program uses, so that they are on all of the disk */
-    uint64_t answer;        /* the device's, at the last step */
+    uint64_t disk_number;   /* of the last request; a boot from the same disk continues from it */
+    uint64_t disk_stride;   /* distance between the blocks that the program uses, to spread them over the disk */
+    uint64_t answer;        /* the device's reply in the last step */
 };
 
 /* Set one field of the first page. */
@@ -151,36 +150,35 @@ static inline const struct guest_header *guest_header(const struct machine *m)
     return machine_page(m, 0);
 }
 
-/* Each 256 bytes of a block that a program writes end with this, or with zeros. So a disk tells what came last. */
+/* Every 256 bytes of a written block end with this stamp or with zeros, so the latest write can be identified. */
 struct disk_stamp {
     uint64_t number;        /* of the request that wrote it */
     uint64_t step;          /* that issued the request */
 };
 #define STAMPED 256u
 
-/* Reserve the driver's pages behind those that are reserved already. */
+/* Reserve the driver's pages after those already reserved. */
 void disk_boot(struct guest_header *header);
-bool disk_has_room(const struct machine *m);
-/* Ask for a write; `request` says of what. There must be room. */
+bool disk_slot_available(const struct machine *m);
+/* Issue a write. A slot must be free. */
 void disk_write(struct machine *m, struct disk_request request, const void *data, struct step_result *result);
-/* The program `disk`: one write, if there is room. */
+/* The program `disk`: issue one write if a slot is free. */
 void disk_tick(struct machine *m, const struct guest_header *header, uint64_t step, struct step_result *result);
 /* Steps of the driver. -EINVAL: no such block or request. */
 int disk_read_step(struct machine *m, const void *input, uint32_t bytes, struct step_result *result);
 int disk_done_step(struct machine *m, uint64_t step, const void *input, uint32_t bytes, struct step_result *result);
 
 int kv_boot(struct machine *m, struct guest_header *header);
-/* Take a page of values that was saved before the boot. False: it is none. */
+/* Load a page of values that was saved before the boot. False: invalid page. */
 bool kv_read(struct machine *m, const struct disk_block *block);
 /* A request to save a value is done. */
 void kv_saved(struct machine *m, uint64_t step, const struct disk_request *saved, const uint8_t *data,
               struct step_result *result);
-/* True: answered in full (into result), from memory or by execution. */
+/* Execute a request, or repeat the stored reply to a duplicate. */
 void kv_step(struct machine *m, uint64_t step, const struct request *request, struct step_result *result);
 
-/* The verbs that every program knows: ping, poweroff, reboot, crash. False: not one of them. */
+/* Handle the verbs common to all programs: ping, poweroff, reboot, crash. False: another verb. */
 bool common_verb(const struct request *request, uint64_t step, struct step_result *result);
-void reply_error(const struct request *request, uint64_t step, const char *text,
-                 struct step_result *result);
+void reply_error(const struct request *request, uint64_t step, const char *text, struct step_result *result);
 
 #endif

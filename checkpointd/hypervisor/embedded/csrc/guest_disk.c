@@ -1,9 +1,9 @@
 /*
  * The guest's disk driver, and the program `disk`, which writes as if it were a database.
  *
- * The driver has one page with a table of requests, and behind it a page of data for each. A request stays there until
- * the guest learns that it is done. So RAM and disk of one epoch lack nothing together: what is not certainly on the
- * disk is in RAM.
+ * The driver has one page with a table of requests, followed by one data page per request. A request stays there until
+ * it completes. The RAM and disk of one epoch are therefore consistent: any write that may be missing from the disk is
+ * in RAM.
  */
 #include "../../../csrc/strict.h"
 #include "guest.h"
@@ -11,7 +11,7 @@
 #include <errno.h>
 #include <string.h>
 
-#define SECTOR 512u                 /* bytes; what a power cut leaves whole of a block that was being written */
+#define SECTOR 512u                 /* bytes; the atomic unit of a write during a power failure */
 #define WORDS (SECTOR / 8)
 
 _Static_assert(DISK_SLOTS * sizeof(struct disk_request) <= CK_PAGE_SIZE, "the table is one page");
@@ -49,7 +49,7 @@ static uint32_t free_slot(const struct machine *m)
     return slot;
 }
 
-bool disk_has_room(const struct machine *m)
+bool disk_slot_available(const struct machine *m)
 {
     return free_slot(m) < DISK_SLOTS;
 }
@@ -88,7 +88,7 @@ int disk_done_step(struct machine *m, uint64_t step, const void *input, uint32_t
 
 /* ---- the program `disk` ---- */
 
-/* Fill a sector as a request writes it there. Each sector can be checked without the others. */
+/* Generate the content of a sector for a request. Each sector can be verified independently. */
 static void fill_sector(uint64_t words[WORDS], const struct disk_stamp *stamp, uint64_t sector)
 {
     for (uint32_t i = 0; i < WORDS; i++)
@@ -103,7 +103,7 @@ void disk_tick(struct machine *m, const struct guest_header *header, uint64_t st
     struct disk_stamp stamp = { header->disk_number + 1, step };
     uint64_t data[DISK_BLOCK / SECTOR][WORDS];
 
-    if (!disk_has_room(m))
+    if (!disk_slot_available(m))
         return;
     for (uint32_t i = 0; i < DISK_BLOCK / SECTOR; i++)
         fill_sector(data[i], &stamp, block * (DISK_BLOCK / SECTOR) + i);
@@ -111,7 +111,7 @@ void disk_tick(struct machine *m, const struct guest_header *header, uint64_t st
 }
 
 /* Whether each sector is one that this program has written there, or was never written to. */
-static bool sound(const struct disk_block *block)
+static bool is_valid_block(const struct disk_block *block)
 {
     static const uint64_t zeros[WORDS];
     struct disk_stamp stamp;
@@ -155,8 +155,8 @@ int disk_read_step(struct machine *m, const void *input, uint32_t bytes, struct 
     if (block.block < header->disk_read || block.block > header->disk_blocks
         || bytes != (end ? sizeof block.block : sizeof block))
         return -EINVAL;
-    if (!end && header->disk_table && !(header->dirty_pages ? sound(&block) : kv_read(m, &block)))
-        result->end = END_CRASH;    /* as a guest whose file system is damaged */
+    if (!end && header->disk_table && !(header->dirty_pages ? is_valid_block(&block) : kv_read(m, &block)))
+        result->end = END_CRASH;    /* like a guest with a corrupt file system */
     if (!end && newest(&block) > header->disk_number)
         GUEST_SET(m, disk_number, newest(&block));
     GUEST_SET(m, disk_read, end ? block.block : block.block + 1);

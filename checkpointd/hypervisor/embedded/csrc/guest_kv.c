@@ -1,16 +1,14 @@
 /*
- * The program `kv`: a key-value store over UDP, answered exactly once.
+ * The program `kv`: a key-value store over UDP with exactly-once semantics.
  *
- * Each client names itself by an id and counts its requests. The store remembers, in RAM, the last request
- * of each client with its answer: a retry is answered from there and not executed twice, whether or not the
- * answer was lost, and on whichever host the guest runs by then. Answers:
+ * Each client has an id and numbers its requests. The store keeps each client's last request and reply in RAM. A retry
+ * gets the stored reply and is not executed again, even after a failover. Replies:
  *
  *     ID SEQ STEP ok [VERSION VALUE]      ID SEQ STEP err TEXT
  *
- * STEP is the number of the step that executed the request: over new requests it only grows.
+ * STEP is the number of the step that executed the request. It increases with each new request.
  *
- * `save` is answered once the page with the key's value is on the disk, by the step that learns of it. After a boot
- * the store has what was saved.
+ * `save` is answered by the step in which the write of the key's page completes. A boot loads the saved pages.
  *
  * RAM: page 0 the header, then pages of clients, then pages of values, each a hash table of pages (a bucket)
  * that spills into the pages after it. Records never cross a page, so they need no contiguous memory.
@@ -27,7 +25,7 @@ struct client {
     char id[TOKEN_MAX];     /* empty: free */
     uint64_t seq;
     uint64_t used;          /* step of the last request */
-    uint32_t reply_bytes;   /* 0: the disk has still to answer */
+    uint32_t reply_bytes;   /* 0: waiting for the disk */
     uint8_t reply[REPLY_MAX - 20];
 };
 
@@ -45,7 +43,7 @@ _Static_assert(sizeof(struct value) == STAMPED, "sixteen values fill a page, and
 
 #define CLIENTS_PER_PAGE (CK_PAGE_SIZE / sizeof(struct client))
 #define VALUES_PER_PAGE (CK_PAGE_SIZE / sizeof(struct value))
-#define CLIENT_PAGES_MAX 128u   /* 1024 clients; more and the one silent the longest is forgotten */
+#define CLIENT_PAGES_MAX 128u   /* 1024 clients; beyond that, the least recently used one is evicted */
 #define SPILL_PAGES 8u          /* how far a full bucket spills before the store counts as full */
 #define SAVED_PAGES_MAX 256u    /* pages for values, if there is a disk: they fit into a guest of 2 MiB */
 
@@ -68,7 +66,7 @@ int kv_boot(struct machine *m, struct guest_header *header)
     return 0;
 }
 
-/* The pages of values are the first ones behind the clients. */
+/* The value pages follow the client pages. */
 static uint64_t value_pages(const struct guest_header *header)
 {
     uint64_t end = header->disk_table ? header->disk_table : header->reserved_pages;
@@ -76,7 +74,7 @@ static uint64_t value_pages(const struct guest_header *header)
     return end - 1 - header->client_pages;
 }
 
-/* FNV-1a: no secret, since the guest knows no randomness. */
+/* FNV-1a, unkeyed because the guest has no randomness. */
 static uint64_t hash(const char *text)
 {
     uint64_t h = 0xcbf29ce484222325ull;
@@ -86,13 +84,13 @@ static uint64_t hash(const char *text)
     return h;
 }
 
-struct place {
+struct slot {
     uint64_t pfn;
     uint32_t offset;
 };
 
-/* Where this client's record is or goes: its own, else a free one, else that of the client silent longest. */
-static struct place place_client(const struct machine *m, const char *id)
+/* Find this client's record, else a free one, else the least recently used one. */
+static struct slot find_client(const struct machine *m, const char *id)
 {
     uint64_t pfn = 1 + hash(id) % guest_header(m)->client_pages;
     const struct client *clients = machine_page(m, pfn);
@@ -100,15 +98,15 @@ static struct place place_client(const struct machine *m, const char *id)
 
     for (uint32_t i = 0; i < CLIENTS_PER_PAGE; i++) {
         if (strcmp(clients[i].id, id) == 0)
-            return (struct place){ pfn, i * (uint32_t)sizeof *clients };
+            return (struct slot){ pfn, i * (uint32_t)sizeof *clients };
         if (clients[i].used < clients[oldest].used)     /* a free one was last used at step 0 */
             oldest = i;
     }
-    return (struct place){ pfn, oldest * (uint32_t)sizeof *clients };
+    return (struct slot){ pfn, oldest * (uint32_t)sizeof *clients };
 }
 
-/* Where this key's record is or goes; false: no room. */
-static bool place_value(const struct machine *m, const char *key, struct place *place)
+/* Find this key's record or a free one. False: the store is full. */
+static bool find_value(const struct machine *m, const char *key, struct slot *slot)
 {
     const struct guest_header *header = guest_header(m);
     uint64_t first = 1 + header->client_pages;
@@ -126,9 +124,9 @@ static bool place_value(const struct machine *m, const char *key, struct place *
 
             if (free ? found : strcmp(values[i].key, key) != 0)
                 continue;
-            *place = (struct place){ pfn, i * (uint32_t)sizeof *values };
+            *slot = (struct slot){ pfn, i * (uint32_t)sizeof *values };
             /* Keys are never removed, so the first free record ends the search. But after a boot from a disk a key may
-             * be behind a page that was never saved. */
+             * follow a page that was never saved. */
             if (!free || !header->disk_blocks)
                 return true;
             found = true;
@@ -137,9 +135,9 @@ static bool place_value(const struct machine *m, const char *key, struct place *
     return found;
 }
 
-static void read_value(const struct machine *m, struct place place, struct value *value)
+static void read_value(const struct machine *m, struct slot slot, struct value *value)
 {
-    memcpy(value, (const uint8_t *)machine_page(m, place.pfn) + place.offset, sizeof *value);
+    memcpy(value, (const uint8_t *)machine_page(m, slot.pfn) + slot.offset, sizeof *value);
 }
 
 static void reply_value(const struct request *request, uint64_t step, const struct value *value,
@@ -151,26 +149,25 @@ static void reply_value(const struct request *request, uint64_t step, const stru
                                              (int)value->bytes, value->data);
 }
 
-/* Have the page with a value written. The answer comes with the step that learns that it is on the disk. */
-static void save(struct machine *m, uint64_t step, const struct request *request, struct place place,
+/* Write the page that holds a value. The reply is sent when the write completes. */
+static void save(struct machine *m, uint64_t step, const struct request *request, struct slot slot,
                  struct step_result *result)
 {
     const struct guest_header *header = guest_header(m);
     struct disk_stamp stamp = { header->disk_number + 1, step };
     struct disk_request write = {
-        .block = (place.pfn - 1 - header->client_pages) * header->disk_stride,
-        .seq = request->seq, .offset = place.offset,
+        .block = (slot.pfn - 1 - header->client_pages) * header->disk_stride,
+        .seq = request->seq, .offset = slot.offset,
     };
 
     memcpy(write.client, request->id, sizeof write.client);
-    machine_store(m, place.pfn, place.offset + (uint32_t)offsetof(struct value, saved), &stamp, sizeof stamp);
-    disk_write(m, write, machine_page(m, place.pfn), result);
+    machine_store(m, slot.pfn, slot.offset + (uint32_t)offsetof(struct value, saved), &stamp, sizeof stamp);
+    disk_write(m, write, machine_page(m, slot.pfn), result);
 }
 
-static void execute(struct machine *m, uint64_t step, const struct request *request,
-                    struct step_result *result)
+static void execute(struct machine *m, uint64_t step, const struct request *request, struct step_result *result)
 {
-    struct place place = { 0, 0 };
+    struct slot slot = { 0, 0 };
     struct value value;
 
     if (common_verb(request, step, result))
@@ -190,15 +187,15 @@ static void execute(struct machine *m, uint64_t step, const struct request *requ
         reply_error(request, step, "no disk", result);
         return;
     }
-    if (!place_value(m, request->key, &place)) {
+    if (!find_value(m, request->key, &slot)) {
         reply_error(request, step, "full", result);
         return;
     }
     if (saves) {
-        save(m, step, request, place, result);
+        save(m, step, request, slot, result);
         return;
     }
-    read_value(m, place, &value);
+    read_value(m, slot, &value);
     if (set) {
         value.bytes = request->value_bytes;
         memset(value.data, 0, sizeof value.data);
@@ -213,26 +210,26 @@ static void execute(struct machine *m, uint64_t step, const struct request *requ
     if (set || incr) {
         memcpy(value.key, request->key, sizeof value.key);
         value.version++;
-        machine_store(m, place.pfn, place.offset, &value, sizeof value);
+        machine_store(m, slot.pfn, slot.offset, &value, sizeof value);
     }
     reply_value(request, step, &value, result);
 }
 
 void kv_step(struct machine *m, uint64_t step, const struct request *request, struct step_result *result)
 {
-    struct place place = place_client(m, request->id);
+    struct slot slot = find_client(m, request->id);
     struct client client;
 
-    memcpy(&client, (const uint8_t *)machine_page(m, place.pfn) + place.offset, sizeof client);
+    memcpy(&client, (const uint8_t *)machine_page(m, slot.pfn) + slot.offset, sizeof client);
     if (strcmp(client.id, request->id) == 0 && request->seq <= client.seq) {
         if (request->seq < client.seq)
-            return;     /* an old duplicate: its answer was given and its client has moved on */
+            return;     /* an old duplicate: the client already has the reply */
         result->reply_bytes = client.reply_bytes;
         memcpy(result->reply, client.reply, client.reply_bytes);
         return;
     }
-    if (guest_header(m)->disk_blocks && strcmp(request->verb, "save") == 0 && !disk_has_room(m))
-        return;         /* as if the request had been lost: its client will ask again */
+    if (guest_header(m)->disk_blocks && strcmp(request->verb, "save") == 0 && !disk_slot_available(m))
+        return;         /* drop the request; the client will retry */
     execute(m, step, request, result);
     memset(&client, 0, sizeof client);
     memcpy(client.id, request->id, sizeof client.id);
@@ -240,26 +237,26 @@ void kv_step(struct machine *m, uint64_t step, const struct request *request, st
     client.used = step;
     client.reply_bytes = result->reply_bytes;
     memcpy(client.reply, result->reply, result->reply_bytes);
-    machine_store(m, place.pfn, place.offset, &client, sizeof client);
+    machine_store(m, slot.pfn, slot.offset, &client, sizeof client);
 }
 
 void kv_saved(struct machine *m, uint64_t step, const struct disk_request *saved, const uint8_t *data,
               struct step_result *result)
 {
-    struct place place = place_client(m, saved->client);
+    struct slot slot = find_client(m, saved->client);
     struct request request = { .seq = saved->seq };
     struct client client;
     struct value value;
 
-    memcpy(&client, (const uint8_t *)machine_page(m, place.pfn) + place.offset, sizeof client);
+    memcpy(&client, (const uint8_t *)machine_page(m, slot.pfn) + slot.offset, sizeof client);
     if (strcmp(client.id, saved->client) != 0 || client.seq != saved->seq)
-        return;         /* the client has given up, and asked for something else */
+        return;         /* the client has timed out and sent another request */
     memcpy(request.id, saved->client, sizeof request.id);
     memcpy(&value, data + saved->offset, sizeof value);
     reply_value(&request, step, &value, result);
     client.reply_bytes = result->reply_bytes;
     memcpy(client.reply, result->reply, result->reply_bytes);
-    machine_store(m, place.pfn, place.offset, &client, sizeof client);
+    machine_store(m, slot.pfn, slot.offset, &client, sizeof client);
 }
 
 bool kv_read(struct machine *m, const struct disk_block *block)

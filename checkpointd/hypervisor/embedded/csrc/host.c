@@ -14,9 +14,9 @@
 #include <unistd.h>
 
 #define NANOSECONDS 1000000000ll
-/* A program that runs by itself is woken this often at most, and then does all steps that are due. */
-#define TICK_NS 1000000ll           /* 1 ms: fine against an epoch, coarse against a wake-up */
-/* After a stop the guest does not make up for what it missed beyond this. */
+/* A continuous program is woken at most this often, and then runs all steps that are due. */
+#define TICK_NS 1000000ll           /* 1 ms: short compared with an epoch, long compared with a wakeup */
+/* After a pause, the guest catches up by at most this much. */
 #define CATCH_UP_NS 50000000ll      /* 50 ms: hides scheduling, does not turn a pause into a burst */
 
 static int64_t now_ns(void)
@@ -27,7 +27,7 @@ static int64_t now_ns(void)
     return t.tv_sec * NANOSECONDS + t.tv_nsec;
 }
 
-/* ---- building ---- */
+/* ---- setup ---- */
 
 static struct control *control_new(uint64_t nr_pfns, int *fd)
 {
@@ -50,8 +50,8 @@ static struct control *control_new(uint64_t nr_pfns, int *fd)
     return c;
 }
 
-struct host *host_new(int memory_fd, uint64_t nr_pfns, const uint64_t *populated, uint64_t seed,
-                      int udp_fd, int input_log_fd, uint64_t output_limit_bytes)
+struct host *host_new(int memory_fd, uint64_t nr_pfns, const uint64_t *populated, uint64_t seed, int udp_fd,
+                      int input_log_fd, uint64_t output_limit_bytes)
 {
     struct host *h = calloc(1, sizeof *h);
 
@@ -59,15 +59,15 @@ struct host *host_new(int memory_fd, uint64_t nr_pfns, const uint64_t *populated
         return NULL;
     h->mapper.socket = h->control_fd = -1;
     h->kick = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    h->note = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    h->notify = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     h->done = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-    pthread_mutex_init(&h->order_lock, NULL);
+    pthread_mutex_init(&h->balloon_lock, NULL);
     h->control = control_new(nr_pfns, &h->control_fd);
     h->machine = h->control ? machine_new(memory_fd, nr_pfns, populated, seed) : NULL;
-    if (!h->machine || h->kick < 0 || h->note < 0 || h->done < 0
+    if (!h->machine || h->kick < 0 || h->notify < 0 || h->done < 0
         || nic_init(&h->nic, udp_fd, output_limit_bytes, h->control, &h->faults) != 0) {
         int error = errno;
-        /* A host that cannot be built is the end of its process (host.py), which frees the rest. */
+        /* The process exits after this failure (host.py), which frees the rest. */
         free(h);
         errno = error;
         return NULL;
@@ -97,17 +97,17 @@ uint64_t host_step(const struct host *h)
 
 /* ---- the guest thread ---- */
 
-/* The guest is no more. `ended` is stored before anyone is told, so whoever is told finds it. By then the disk has all
- * that the guest has written, so that an engine can bring the same to the standby. */
+/* End the guest. The disk is drained first, so that an engine can replicate all of the guest's writes. `ended` is
+ * stored before the notifications. */
 static void finish(struct host *h, uint32_t reason)
 {
-    disk_settle(&h->disk);
+    disk_drain(&h->disk);
     STORE(h->control->ended, reason);
-    event_signal(h->note);
+    event_signal(h->notify);
     event_signal(h->done);
 }
 
-/* The host cannot go on. That is no end of the guest's own, so `ended` stays as it is. */
+/* A fatal error of the host. The guest has not shut down, so `ended` is unchanged. */
 static bool fail(struct host *h, int rc)
 {
     STORE(h->failure, rc);
@@ -124,8 +124,8 @@ static void submit(struct host *h, uint32_t slot)
 }
 
 /* One step, logged first if it has input. Returns false once the guest has ended. */
-static bool run_step(struct host *h, enum step_kind kind, const struct sockaddr_storage *from,
-                     socklen_t from_bytes, const void *input, uint32_t bytes, uint32_t *changed)
+static bool run_step(struct host *h, enum step_kind kind, const struct sockaddr_storage *from, socklen_t from_bytes,
+                     const void *input, uint32_t bytes, uint32_t *changed)
 {
     struct step_result result;
     int rc = 0;
@@ -146,11 +146,11 @@ static bool run_step(struct host *h, enum step_kind kind, const struct sockaddr_
     if (changed)
         *changed = result.changed;
     if (result.written) {
-        struct asker *asker = &h->askers[result.written - 1];
+        struct requester *requester = &h->requesters[result.written - 1];
 
-        memset(asker, 0, sizeof *asker);
+        memset(requester, 0, sizeof *requester);
         if (from)
-            *asker = (struct asker){ *from, from_bytes };
+            *requester = (struct requester){ *from, from_bytes };
         submit(h, result.written - 1);
     }
     if (result.reply_bytes && from_bytes)
@@ -161,7 +161,7 @@ static bool run_step(struct host *h, enum step_kind kind, const struct sockaddr_
     return result.end == END_NONE;
 }
 
-static bool stop_wanted(struct host *h)
+static bool stop_requested(struct host *h)
 {
     struct control *c = h->control;
 
@@ -176,21 +176,21 @@ static void wait_for_kick(struct host *h)
     event_drain(h->kick);
 }
 
-/* Stand still as long as the engine or the operator wants it. The context is written before `state`, since the
- * engine reads it as soon as it sees its ticket there. */
-static void stand_still(struct host *h)
+/* Stay suspended while the engine or the operator requests it. The context is written before `state`, because the
+ * engine reads it as soon as its ticket appears there. */
+static void stay_suspended(struct host *h)
 {
     struct control *c = h->control;
 
     c->context_bytes = (uint32_t)guest_context(h->machine, c->context, sizeof c->context);
     c->devices_bytes = (uint32_t)guest_devices(h->machine, c->devices, sizeof c->devices);
-    while (stop_wanted(h) && !LOAD(h->stop)) {
+    while (stop_requested(h) && !LOAD(h->stop)) {
         uint32_t ticket = LOAD(c->request);
 
         if (ticket != LOAD(c->state)) {
             STORE(c->state, ticket);
             if (ticket) {
-                event_signal(h->note);
+                event_signal(h->notify);
                 fault_pass(&h->faults, FAULT_HOST_SUSPENDED);
             }
         }
@@ -207,12 +207,12 @@ static bool serve_datagram(struct host *h)
     ssize_t n = recvfrom(h->nic.udp, data, sizeof data, MSG_DONTWAIT, (struct sockaddr *)&from, &from_bytes);
 
     if (n < 0)
-        return true;    /* nothing there after all, or the news that an answer was not wanted */
+        return true;    /* a spurious wakeup, or an ICMP error for an earlier reply */
     return run_step(h, STEP_DATAGRAM, &from, from_bytes, data, (uint32_t)n, NULL);
 }
 
-/* Before an order is logged, what of it can be done is decided: that depends on which frames the engine has
- * mapped, which replay does not know. Frames only become free meanwhile, never fewer. */
+/* Reduce a balloon request to its feasible part before it is logged. That depends on the engine's mappings, which
+ * replay cannot reproduce. The number of free frames can only grow in the meantime. */
 static uint32_t plan_balloon(struct host *h, bool in, uint32_t *pfns, uint32_t nr)
 {
     uint64_t budget = in ? machine_free_frames(h->machine) : nr;
@@ -227,47 +227,47 @@ static uint32_t plan_balloon(struct host *h, bool in, uint32_t *pfns, uint32_t n
     return kept;
 }
 
-static bool serve_order(struct host *h)
+static bool serve_balloon(struct host *h)
 {
-    uint32_t kind = LOAD(h->order_kind);
+    uint32_t kind = LOAD(h->balloon_kind);
 
     if (kind == 0)
         return true;
-    uint32_t nr = plan_balloon(h, kind == STEP_BALLOON_IN, h->order_pfns, h->order_pages);
+    uint32_t nr = plan_balloon(h, kind == STEP_BALLOON_IN, h->balloon_pfns, h->balloon_pages);
     uint32_t changed = 0;
-    bool alive = run_step(h, kind, NULL, 0, h->order_pfns, nr * 4, &changed);
-    pthread_mutex_lock(&h->order_lock);
-    h->order_changed = changed;
-    STORE(h->order_kind, 0);
-    pthread_mutex_unlock(&h->order_lock);
+    bool alive = run_step(h, kind, NULL, 0, h->balloon_pfns, nr * 4, &changed);
+    pthread_mutex_lock(&h->balloon_lock);
+    h->balloon_changed = changed;
+    STORE(h->balloon_kind, 0);
+    pthread_mutex_unlock(&h->balloon_lock);
     event_signal(h->done);
     return alive;
 }
 
-/* Tell the guest what is on the disk by now. */
+/* Deliver disk completions to the guest. */
 static bool serve_disk(struct host *h)
 {
     uint32_t slot;
     int rc = 0;
 
-    while (!stop_wanted(h) && (rc = disk_take_done(&h->disk, &slot)) > 0) {
-        const struct asker *asker = &h->askers[slot];
+    while (!stop_requested(h) && (rc = disk_take_done(&h->disk, &slot)) > 0) {
+        const struct requester *requester = &h->requesters[slot];
 
-        if (!run_step(h, STEP_DISK_DONE, &asker->from, asker->from_bytes, &slot, sizeof slot, NULL))
+        if (!run_step(h, STEP_DISK_DONE, &requester->from, requester->from_bytes, &slot, sizeof slot, NULL))
             return false;
     }
     return rc < 0 ? fail(h, rc) : true;
 }
 
 /* Whether the guest still has to read its disk, as it does when it boots. */
-static bool boots(const struct host *h)
+static bool is_booting(const struct host *h)
 {
     return guest_disk_unread(h->machine) < h->disk.blocks;
 }
 
 static bool serve_boot(struct host *h)
 {
-    while (boots(h) && !stop_wanted(h)) {
+    while (is_booting(h) && !stop_requested(h)) {
         struct disk_block block = { .block = guest_disk_unread(h->machine) };
         int rc = disk_find(&h->disk, &block);
         uint32_t bytes = block.block < h->disk.blocks ? sizeof block : sizeof block.block;
@@ -280,14 +280,14 @@ static bool serve_boot(struct host *h)
     return true;
 }
 
-/* Steps of its own that are due. `*due_ns` is the moment of the next one. */
+/* Run the steps that are due. `*due_ns` is the time of the next one. */
 static bool serve_ticks(struct host *h, int64_t *due_ns)
 {
     int64_t now = now_ns();
 
     if (*due_ns < now - CATCH_UP_NS)
         *due_ns = now - CATCH_UP_NS;
-    while (*due_ns <= now && !stop_wanted(h)) {
+    while (*due_ns <= now && !stop_requested(h)) {
         if (h->computes)
             h->computed = guest_compute(h->computed);
         if (!run_step(h, STEP_TICK, NULL, 0, NULL, 0, NULL))
@@ -307,21 +307,21 @@ static void *run_guest(void *argument)
     while (alive && !LOAD(h->stop)) {
         struct timespec wait = { 0, 0 };
 
-        if (stop_wanted(h)) {
-            stand_still(h);
+        if (stop_requested(h)) {
+            stay_suspended(h);
             continue;
         }
-        alive = serve_order(h) && serve_boot(h) && serve_disk(h);
-        if (alive && boots(h))
+        alive = serve_balloon(h) && serve_boot(h) && serve_disk(h);
+        if (alive && is_booting(h))
             continue;
         if (alive && h->ticks_per_second)
             alive = serve_ticks(h, &due);
-        if (!alive || stop_wanted(h))
+        if (!alive || stop_requested(h))
             continue;
         if (h->ticks_per_second) {
             int64_t until = due - now_ns();
 
-            if (until > 0) {    /* a program that is late looks for datagrams, and does not rest */
+            if (until > 0) {    /* a program that is behind only polls for datagrams */
                 until = until > TICK_NS ? until : TICK_NS;
                 wait.tv_sec = until / NANOSECONDS;
                 wait.tv_nsec = until % NANOSECONDS;
@@ -331,7 +331,7 @@ static void *run_guest(void *argument)
             continue;
         if (fds[0].revents)
             event_drain(h->kick);
-        if (fds[1].revents && !stop_wanted(h))
+        if (fds[1].revents && !stop_requested(h))
             alive = serve_datagram(h);
     }
     if (alive)
@@ -339,10 +339,10 @@ static void *run_guest(void *argument)
     return NULL;
 }
 
-/* ---- orders ---- */
+/* ---- control ---- */
 
-/* Issue again what was in flight when the guest's last epoch ended, in the order in which the guest has asked. */
-static void submit_again(struct host *h)
+/* Reissue the writes that were in flight at the end of the guest's last epoch, in their original order. */
+static void resubmit(struct host *h)
 {
     const struct disk_request *request;
     const void *data;
@@ -385,14 +385,14 @@ int host_start(struct host *h, bool paused)
     h->computes = program.kind == PROGRAM_COMPUTE;
     STORE(h->control->paused, paused);
     STORE(h->control->step, header->step);
-    /* Signals are the main thread's business. */
+    /* Only the main thread handles signals. */
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     int rc = nic_start(&h->nic);
     if (rc == 0)
         rc = disk_start(&h->disk);
     if (rc == 0)
-        submit_again(h);
+        resubmit(h);
     if (rc == 0)
         rc = -pthread_create(&h->thread, NULL, run_guest, h);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
@@ -420,11 +420,11 @@ void host_free(struct host *h)
     munmap(h->control, control_bytes(h->control->nr_pfns));
     close(h->control_fd);
     close(h->kick);
-    close(h->note);
+    close(h->notify);
     close(h->done);
     close(h->input_log);
-    free(h->order_pfns);
-    pthread_mutex_destroy(&h->order_lock);
+    free(h->balloon_pfns);
+    pthread_mutex_destroy(&h->balloon_lock);
     free(h);
 }
 
@@ -436,27 +436,27 @@ void host_pause(struct host *h, bool paused)
 
 int host_balloon(struct host *h, bool in, const uint32_t *pfns, uint32_t nr)
 {
-    if (LOAD(h->order_kind))
+    if (LOAD(h->balloon_kind))
         return -EBUSY;
     uint32_t *copy = malloc(nr ? nr * sizeof *copy : 1);
     if (!copy)
         return -ENOMEM;
     memcpy(copy, pfns, nr * sizeof *copy);
-    pthread_mutex_lock(&h->order_lock);
-    free(h->order_pfns);
-    h->order_pfns = copy;
-    h->order_pages = nr;
-    STORE(h->order_kind, in ? STEP_BALLOON_IN : STEP_BALLOON_OUT);
-    pthread_mutex_unlock(&h->order_lock);
+    pthread_mutex_lock(&h->balloon_lock);
+    free(h->balloon_pfns);
+    h->balloon_pfns = copy;
+    h->balloon_pages = nr;
+    STORE(h->balloon_kind, in ? STEP_BALLOON_IN : STEP_BALLOON_OUT);
+    pthread_mutex_unlock(&h->balloon_lock);
     event_signal(h->kick);
     return 0;
 }
 
 int64_t host_balloon_result(struct host *h)
 {
-    pthread_mutex_lock(&h->order_lock);
-    int64_t result = h->order_kind ? -EAGAIN : (int64_t)h->order_changed;
-    pthread_mutex_unlock(&h->order_lock);
+    pthread_mutex_lock(&h->balloon_lock);
+    int64_t result = h->balloon_kind ? -EAGAIN : (int64_t)h->balloon_changed;
+    pthread_mutex_unlock(&h->balloon_lock);
     return result;
 }
 

@@ -9,7 +9,7 @@
 #include <string.h>
 #include <sys/uio.h>
 
-/* Bit by bit: entries are small and few, and a table would be one more thing to get wrong. */
+/* Bitwise, without a table: entries are small and few. */
 static uint32_t crc32(const void *data, size_t bytes)
 {
     const uint8_t *byte = data;
@@ -37,8 +37,8 @@ static void put_sender(struct input_entry *entry, const struct sockaddr_storage 
     }
 }
 
-int inputlog_append(int fd, uint64_t step, uint16_t kind, const struct sockaddr_storage *from,
-                    const void *data, uint32_t bytes)
+int inputlog_append(int fd, uint64_t step, uint16_t kind, const struct sockaddr_storage *from, const void *data,
+                    uint32_t bytes)
 {
     struct input_entry entry = { .magic = INPUT_MAGIC, .kind = kind, .step = step, .bytes = bytes };
 

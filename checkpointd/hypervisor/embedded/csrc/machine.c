@@ -18,14 +18,14 @@ static void bit_clear(uint64_t *bitmap, uint64_t bit)
     bitmap[bit / 64] &= ~(1ull << (bit % 64));
 }
 
-/* Before the p2m changes. */
-static void announce(struct machine *m)
+/* Call before changing the p2m. */
+static void mark_remapped(struct machine *m)
 {
     if (m->control)
         STORE(m->control->remapped, 1);
 }
 
-/* A frame that nobody owns and nobody maps reads as zeros when it comes back. */
+/* Free a frame that is neither owned nor mapped. It reads as zeros when it is reused. */
 static void release_frame(struct machine *m, uint32_t frame)
 {
     off_t offset = (off_t)frame * CK_PAGE_SIZE;
@@ -64,7 +64,7 @@ struct machine *machine_new(int fd, uint64_t nr_pfns, const uint64_t *populated,
             bit_set(m->populated, pfn);
         } else {
             m->p2m[pfn] = FRAME_NONE;
-            release_frame(m, (uint32_t)pfn);    /* an image may hold old bytes where nothing is */
+            release_frame(m, (uint32_t)pfn);    /* an image may hold stale data in unpopulated pages */
         }
     }
     return m;
@@ -114,7 +114,7 @@ bool machine_balloon_out(struct machine *m, uint64_t pfn)
 {
     if (pfn >= m->nr_pfns || m->p2m[pfn] == FRAME_NONE)
         return false;
-    announce(m);
+    mark_remapped(m);
     pthread_mutex_lock(&m->lock);
     uint32_t frame = m->p2m[pfn];
     m->p2m[pfn] = FRAME_NONE;
@@ -131,7 +131,7 @@ bool machine_balloon_out(struct machine *m, uint64_t pfn)
     return true;
 }
 
-/* Any free frame, so that the p2m does not stay a straight line: xorshift64 (Marsaglia, 2003). */
+/* Pick a random free frame (xorshift64, Marsaglia 2003), so that the p2m does not stay the identity. */
 static uint32_t pick_free_frame(struct machine *m)
 {
     m->shuffle ^= m->shuffle << 13;
@@ -147,7 +147,7 @@ bool machine_balloon_in(struct machine *m, uint64_t pfn)
 {
     if (pfn >= m->nr_pfns || m->p2m[pfn] != FRAME_NONE)
         return false;
-    announce(m);
+    mark_remapped(m);
     pthread_mutex_lock(&m->lock);
     bool found = m->nr_free > 0;
     if (found) {

@@ -1,15 +1,14 @@
 /*
  * The machine that a guest runs on: frames of memory, a p2m over them, and the dirty log.
  *
- * A frame is a page of the memory file, a pfn is what the guest calls it, p2m[pfn] is the frame behind it.
- * At first pfn and frame are the same; what is ballooned out and in again comes back on another frame. The
- * guest pays for at most nr_pfns frames: one is free again only when no pfn is backed by it *and* no engine
- * has it mapped. Until then it is not reused and not punched out, so a mapping made before the change goes
- * on showing the old page, as on Xen, and ballooning in fails for want of frames.
+ * A frame is a page of the memory file, and p2m[pfn] is the frame behind a guest pfn. The p2m starts as the identity; a
+ * page that is ballooned out and in again gets another frame. The guest has at most nr_pfns frames. A frame is free
+ * only when it backs no pfn *and* no engine maps it. Until then it is neither reused nor punched out. As on Xen, an old
+ * mapping therefore keeps showing the old page, and ballooning in can fail because no frame is free.
  *
- * Threads: the guest thread alone stores, marks and changes the p2m. The mapper thread looks frames up and
- * counts. `lock` stands between the two; the log has its own lock, in the control page. A machine without
- * a control page (replay) has no log and one thread.
+ * Threads: only the guest thread stores, marks pages dirty and changes the p2m. The mapper thread reads the p2m and
+ * counts references. `lock` synchronises the two; the dirty log has a separate lock in the control page. A machine
+ * without a control page (replay) has no dirty log and one thread.
  */
 #ifndef EMBEDDED_MACHINE_H
 #define EMBEDDED_MACHINE_H
@@ -21,7 +20,7 @@
 #include "../../../csrc/hypervisor.h"
 #include "control.h"
 
-#define FRAME_NONE UINT32_MAX   /* p2m: nothing behind this pfn */
+#define FRAME_NONE UINT32_MAX   /* p2m entry of an unpopulated pfn */
 
 struct machine {
     uint64_t nr_pfns;
@@ -34,13 +33,13 @@ struct machine {
     uint32_t *free_frames;
     uint64_t nr_free;
     uint64_t shuffle;           /* state of the generator that picks a free frame */
-    uint64_t *populated;        /* bit p: something is behind pfn p; the control page's once shared */
+    uint64_t *populated;        /* bit p: pfn p is populated; in the control page after machine_share() */
     struct control *control;    /* NULL: no log */
     uint64_t device;            /* the register of the machine's device model: neither in RAM nor in the context */
 };
 
-/* Build a machine over the first nr_pfns pages of the file `fd` (duplicated). `populated`: a bit for each
- * pfn with memory behind it, NULL for all. `seed` of the order in which frames come back. NULL and errno. */
+/* Create a machine on the first nr_pfns pages of the file `fd`, which is duplicated. `populated`: a bitmap, or NULL for
+ * all pfns. `seed` determines the order in which frames are reused. On failure returns NULL with errno set. */
 struct machine *machine_new(int fd, uint64_t nr_pfns, const uint64_t *populated, uint64_t seed);
 void machine_free(struct machine *m);
 
@@ -54,8 +53,8 @@ const void *machine_page(const struct machine *m, uint64_t pfn);
  * The caller holds log_lock if there is a log. */
 void machine_store(struct machine *m, uint64_t pfn, uint32_t offset, const void *data, uint32_t bytes);
 
-/* Give the page behind pfn back, or put a zeroed one there. False: it was (not) there already, or no frame is
- * free. As on Xen, removing marks the pfn clean and adding marks it dirty. The caller holds log_lock. */
+/* Release the page behind pfn, or populate it with zeros. False: it is already in that state, or no frame is free. As
+ * on Xen, releasing marks the pfn clean and populating marks it dirty. The caller holds log_lock. */
 bool machine_balloon_out(struct machine *m, uint64_t pfn);
 bool machine_balloon_in(struct machine *m, uint64_t pfn);
 

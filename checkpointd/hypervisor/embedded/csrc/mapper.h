@@ -1,6 +1,6 @@
 /*
- * Answers the engine's mapping requests: which frames are behind these pfns? Frames are counted as mapped from
- * the answer on, and given back by an unmap request or, all of them, when the engine's end closes.
+ * Serves the engine's mapping requests by returning the frames behind a range of pfns. A frame counts as mapped from
+ * the reply until the unmap request, or until the engine detaches.
  */
 #ifndef EMBEDDED_MAPPER_H
 #define EMBEDDED_MAPPER_H
@@ -19,7 +19,7 @@ struct mapper_request {
     uint32_t slot;
     uint64_t first_pfn;     /* MAPPER_MAP */
     uint32_t count;
-    uint32_t tag;           /* comes back in the reply, so that a late one is known */
+    uint32_t tag;           /* echoed in the reply, to detect late replies */
 };
 
 struct mapper_reply {
@@ -43,9 +43,9 @@ struct mapper {
     pthread_t thread;
 };
 
-/* Begin to serve; the engine's end in *fd. */
+/* Start the thread, and return the engine's end of the socket in *fd. */
 int mapper_start(struct mapper *mapper, struct machine *machine, int *fd);
-/* Stop and drop every mapping; nothing happens if it does not run. */
+/* Stop the thread and drop all mappings. Idempotent. */
 void mapper_stop(struct mapper *mapper);
 
 #endif

@@ -17,13 +17,13 @@ int nic_init(struct nic *nic, int udp, uint64_t limit_bytes, struct control *c, 
 {
     memset(nic, 0, sizeof *nic);
     ck_packet_ring_init_state(&c->output, limit_bytes);
-    int rc = ck_packet_ring_new(&c->output, sizeof(struct datagram) + DATAGRAM_MAX, &nic->hold);
+    int rc = ck_packet_ring_new(&c->output, sizeof(struct datagram) + DATAGRAM_MAX, &nic->ring);
     if (rc != 0)
         return rc;
     nic->udp = udp;
     nic->faults = faults;
-    nic->leaves = ck_packet_ring_wake_fd(nic->hold);
-    nic->waits = ck_packet_ring_pending_fd(nic->hold);
+    nic->wake_fd = ck_packet_ring_wake_fd(nic->ring);
+    nic->pending_fd = ck_packet_ring_pending_fd(nic->ring);
     return 0;
 }
 
@@ -48,12 +48,12 @@ static void *transmit(void *argument)
     bool stopping;
 
     do {
-        ck_packet_ring_wait(nic->hold);
+        ck_packet_ring_wait(nic->ring);
         stopping = LOAD(nic->stopping);
-        while ((frame = ck_packet_ring_peek(nic->hold))) {
+        while ((frame = ck_packet_ring_peek(nic->ring))) {
             fault_pass(nic->faults, FAULT_HOST_RELEASE);
             send_datagram(nic, frame);
-            ck_packet_ring_pop(nic->hold, true);
+            ck_packet_ring_pop(nic->ring, true);
         }
     } while (!stopping);
     return NULL;
@@ -71,21 +71,20 @@ void nic_stop(struct nic *nic)
 {
     if (nic->running) {
         STORE(nic->stopping, true);
-        ck_packet_ring_wake(nic->hold);
+        ck_packet_ring_wake(nic->ring);
         pthread_join(nic->thread, NULL);
         nic->running = false;
     }
-    ck_packet_ring_free(nic->hold);
+    ck_packet_ring_free(nic->ring);
     close(nic->udp);
 }
 
-void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_bytes,
-              const void *data, uint32_t bytes)
+void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_bytes, const void *data, uint32_t bytes)
 {
-    struct datagram *datagram = ck_packet_ring_reserve(nic->hold);
+    struct datagram *datagram = ck_packet_ring_reserve(nic->ring);
 
     datagram->to = *to;
     datagram->to_bytes = to_bytes;
     memcpy(datagram->data, data, bytes);
-    ck_packet_ring_put(nic->hold, (uint32_t)sizeof *datagram + bytes, 0);
+    ck_packet_ring_put(nic->ring, (uint32_t)sizeof *datagram + bytes, 0);
 }

@@ -1,10 +1,9 @@
 /*
- * The guest's network card: a UDP socket behind a ring that holds what the guest sends until its epoch is released
- * (csrc/packet_ring.h, which says what is held when). The ring's state lies in the control page, where the engine closes and
- * releases epochs.
+ * The guest's network card: a UDP socket behind a packet ring (csrc/packet_ring.h). The ring's state is in the control
+ * page, where the engine closes and releases epochs.
  *
- * The guest thread puts datagrams into the ring. The transmit thread sends what may leave. What dies with the process
- * dies unsent.
+ * The guest thread puts datagrams into the ring, and the transmit thread sends the released ones. Buffered datagrams
+ * are lost if the process dies.
  */
 #ifndef EMBEDDED_NIC_H
 #define EMBEDDED_NIC_H
@@ -19,8 +18,8 @@
 
 struct nic {
     int udp;                /* owned */
-    int leaves, waits;      /* the ring's eventfds; duplicates go to the engine */
-    struct ck_packet_ring *hold;
+    int wake_fd, pending_fd;      /* the ring's eventfds; duplicates go to the engine */
+    struct ck_packet_ring *ring;
     struct fault_rules *faults;
     bool stopping;
     bool running;
@@ -30,10 +29,9 @@ struct nic {
 /* Takes over `udp`, except on failure. 0 or a negative errno. */
 int nic_init(struct nic *nic, int udp, uint64_t limit_bytes, struct control *c, struct fault_rules *faults);
 int nic_start(struct nic *nic);
-/* Send what may leave, stop the thread, drop the rest. */
+/* Send the released datagrams, stop the thread, and drop the rest. */
 void nic_stop(struct nic *nic);
 /* Only the guest thread may call this. A datagram has DATAGRAM_MAX bytes at most (guest.h). */
-void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_bytes,
-              const void *data, uint32_t bytes);
+void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_bytes, const void *data, uint32_t bytes);
 
 #endif

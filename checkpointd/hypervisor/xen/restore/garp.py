@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.hypervisor.xen.devices import EMULATED
 from checkpointd.net import garp
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -41,17 +42,17 @@ def announce(domains: DomainControl, domid: int) -> None:
         log.warning("Cannot send gratuitous ARP: %s. Switches learn the new location when the guest sends.", error)
 
 
-def _send(interfaces: Mapping[str, str]) -> Mapping[str, str]:
+def _send(interfaces: Mapping[str, str]) -> Mapping[str, Problem]:
     """Announce these interfaces once, and return those that need another announcement, each with the reason."""
     try:
         return garp.announce(interfaces)
     except CheckpointdError as error:
-        return dict.fromkeys(interfaces, str(error))
+        return dict.fromkeys(interfaces, Problem("announce-failed", str(error)))
 
 
 def repeat(
     interfaces: Callable[[], Mapping[str, str]],
-    send: Callable[[Mapping[str, str]], Mapping[str, str] | None] = _send,
+    send: Callable[[Mapping[str, str]], Mapping[str, Problem] | None] = _send,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
@@ -63,7 +64,7 @@ def repeat(
     began = clock()
     retries = (REPEAT_AT[-1] + RETRY * count for count in range(1, int((MAX_DURATION - REPEAT_AT[-1]) / RETRY) + 1))
     found: Mapping[str, str] = {}
-    pending: Mapping[str, str] = {}
+    pending: Mapping[str, Problem] = {}
     successes = 0
     for moment in (0.0, *REPEAT_AT, *retries):
         if moment > REPEAT_AT[-1] and successes >= CONFIRMATIONS:
@@ -72,7 +73,7 @@ def repeat(
         try:
             found = interfaces()
         except CheckpointdError as error:
-            pending = {"the guest's interfaces": str(error)}
+            pending = {"the guest's interfaces": Problem("interfaces-unknown", str(error))}
         else:
             if not found:  # the guest has no network, or has terminated
                 return
@@ -82,7 +83,7 @@ def repeat(
         # The vif of an HVM guest without PV drivers never connects. Its emulated NIC is announced instead.
         if name + EMULATED not in found or name + EMULATED in pending:
             log.warning(
-                "Could not announce %s within %g s: %s. Switches learn the new location when the guest sends a packet.",
+                "Could not announce %s within %g s. Switches learn the new location when the guest sends a packet. %s",
                 name,
                 MAX_DURATION,
                 reason,

@@ -1,4 +1,4 @@
-"""A guest must not die of an order to its host, whatever is wrong with it."""
+"""No request to a guest's host, however malformed, may kill the guest."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import start_time
 from tests.support.rigs.pair import Guest, Pair
 
-DESCRIPTORS = 40  # that the host is left with: some more than it has at its start
+DESCRIPTORS = 40  # the host's limit: slightly more than it has at startup
 
 
 def connect(guest: Guest) -> closing[socket.socket]:
     return closing(protocol.connect(Path(guest.info.host.control)))
 
 
-def lives(guest: Guest) -> bool:
+def is_running(guest: Guest) -> bool:
     return start_time(guest.info.host.pid) == guest.info.host.start_time
 
 
 @pytest.mark.parametrize(
-    "order",
+    "message",
     [
         {"op": "balloon", "in": False, "pfns": [1 << 32]},
         {"op": "balloon", "in": False, "pfns": [-1]},
@@ -40,10 +40,10 @@ def lives(guest: Guest) -> bool:
         7,
     ],
 )
-def test_what_is_no_order_is_refused_and_the_next_one_obeyed(pair: Pair, order: Any) -> None:
+def test_malformed_request_is_refused_and_next_is_served(pair: Pair, message: Any) -> None:
     guest = pair.guest("dirty:1@1")
     with connect(guest) as connection:
-        connection.send(json.dumps(order).encode())
+        connection.send(json.dumps(message).encode())
         answer = protocol.receive(connection)
     assert answer is not None
     assert "error" in answer[0]
@@ -52,7 +52,7 @@ def test_what_is_no_order_is_refused_and_the_next_one_obeyed(pair: Pair, order: 
         assert protocol.call(connection, request)[0] == {"changed": 1}
 
 
-def test_what_is_nested_without_end_costs_its_sender_the_connection(pair: Pair) -> None:
+def test_deeply_nested_json_closes_only_its_connection(pair: Pair) -> None:
     guest = pair.guest("dirty:1@1")
     with connect(guest) as connection:
         connection.send(b"[" * 100_000)
@@ -61,7 +61,7 @@ def test_what_is_nested_without_end_costs_its_sender_the_connection(pair: Pair) 
         assert protocol.call(connection, {"op": "info"})
 
 
-def test_a_host_out_of_descriptors_refuses_an_engine(pair: Pair) -> None:
+def test_host_out_of_descriptors_refuses_attach(pair: Pair) -> None:
     with ExitStack() as held:
         guest = pair.guest()
         resource.prlimit(guest.info.host.pid, resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
@@ -78,7 +78,7 @@ def test_a_host_out_of_descriptors_refuses_an_engine(pair: Pair) -> None:
                     for fd in descriptors:
                         mine.callback(os.close, fd)
                     protocol.call(connection, {"op": "detach"})
-            assert lives(guest)
-            if refused == 4:  # for want of one, of two, of three, and then the connection is not taken
+            assert is_running(guest)
+            if refused == 4:  # one, two and three descriptors short; then accept() fails
                 break
         assert refused

@@ -1,4 +1,4 @@
-"""The disk of an embedded guest outlives its hosts, and goes with its memory to another side."""
+"""The disk of an embedded guest outlives its hosts, and fails over together with its memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.block.tracking.baseline import SyncPoints
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.hypervisor.embedded.replay import moment, replay
+from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from tests.support.oracles.shadow_disk import ShadowDisk
@@ -37,7 +37,7 @@ LOAD = "disk:2000@1"
 
 
 def copied(domain: Domain, path: Path) -> tuple[Disks, ShadowDisk, int]:
-    """Record the guest's writes from now on, and copy its disk. Returns the last epoch that the copy has."""
+    """Start the write log, and copy the guest's disk. Also returns the last epoch that the copy includes."""
     disks, shadow = domain.disks, ShadowDisk(path, SIZE)
     assert disks is not None
     disks.recorder.start()
@@ -50,7 +50,7 @@ def copied(domain: Domain, path: Path) -> tuple[Disks, ShadowDisk, int]:
     return disks, shadow, closed
 
 
-def test_a_reboot_finds_what_was_saved_and_engines_go_on_where_they_were(
+def test_reboot_keeps_saved_values_and_sync_point(
     primary: Side, transports: list[UdpTransport], tmp_path: Path
 ) -> None:
     info = primary.guest(disk=SIZE)
@@ -78,17 +78,17 @@ def test_a_reboot_finds_what_was_saved_and_engines_go_on_where_they_were(
 
 
 def test_volume_on_new_host_with_the_primarys_namespace_is_created(primary: Side) -> None:
-    """Two hosts have the same paths. Removing the directory turns this one into a standby that never had a guest."""
+    """Two hosts have the same paths. Removing the directory turns this one into a secondary that never had a guest."""
     info = primary.guest(disk=SIZE)
     wait_exit(info.host.pid, signal.SIGKILL)
     shutil.rmtree(primary.hypervisor.namespace)
     assert primary.hypervisor.volumes(info)["disk"].stat().st_size == SIZE
 
 
-def test_a_guest_boots_from_the_disk_of_a_host_that_was_killed(
+def test_guest_boots_from_disk_of_killed_host(
     primary: Side, transports: list[UdpTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody knows then which writes have reached the file, so an engine has to copy all."""
+    """It is then unknown which writes have reached the file, so all regions count as written."""
     monkeypatch.setenv(failpoints.ENVIRONMENT, "disk.recorded@3=kill")
     info = primary.guest(disk=SIZE)
     monkeypatch.delenv(failpoints.ENVIRONMENT)
@@ -101,8 +101,8 @@ def test_a_guest_boots_from_the_disk_of_a_host_that_was_killed(
     wait_exit(info.host.pid)
     volume = primary.hypervisor.volumes(info)["disk"]
     log = primary.log(info)
-    assert moment([log], volume) > 4
-    with replay([log], moment([log], volume)) as memory:
+    assert disk_step([log], volume) > 4
+    with replay([log], disk_step([log], volume)) as memory:
         assert memory.diff_disk(volume) == []
     again = primary.guest(disk=SIZE, uuid=info.uuid)
     assert client_of(again, transports, "d").request("get", "n").value == "2"
@@ -112,7 +112,7 @@ def test_a_guest_boots_from_the_disk_of_a_host_that_was_killed(
         assert len(domain.disks.recorder.written_after(0, 0)) == 8
 
 
-def test_an_activated_guest_issues_again_what_was_in_flight(primary: Side, secondary: Side, tmp_path: Path) -> None:
+def test_promoted_guest_reissues_writes_in_flight(primary: Side, secondary: Side, tmp_path: Path) -> None:
     info = primary.guest(LOAD, disk=SIZE)
     wait_step(info, 200)
     with closing(primary.hypervisor.attach(info.domid)) as domain:
@@ -138,15 +138,13 @@ def test_an_activated_guest_issues_again_what_was_in_flight(primary: Side, secon
     wait_step(started, image.step + 500)
     wait_exit(started.host.pid, signal.SIGKILL)
     logs = [primary.log(info), secondary.log(started)]
-    with replay(logs, moment(logs, volume)) as memory:
+    with replay(logs, disk_step(logs, volume)) as memory:
         assert memory.step > image.step
         assert memory.diff_disk(volume) == []
         assert not {*in_flight} & {*memory.in_flight()}, "they are done"
 
 
-def test_at_a_guests_end_all_that_it_has_written_is_recorded(
-    primary: Side, transports: list[UdpTransport], tmp_path: Path
-) -> None:
+def test_write_log_is_complete_after_poweroff(primary: Side, transports: list[UdpTransport], tmp_path: Path) -> None:
     info = primary.guest(LOAD, disk=SIZE)
     with closing(primary.hypervisor.attach(info.domid)) as domain:
         disks, shadow, _ = copied(domain, tmp_path / "shadow")
@@ -157,7 +155,7 @@ def test_at_a_guests_end_all_that_it_has_written_is_recorded(
     assert shadow.path.read_bytes() == primary.hypervisor.volumes(info)["disk"].read_bytes()
 
 
-def test_a_host_that_cannot_write_to_the_disk_is_lost(primary: Side) -> None:
+def test_disk_write_error_is_reported_as_host_lost(primary: Side) -> None:
     info = primary.guest(LOAD, disk=SIZE)
     with closing(primary.hypervisor.attach(info.domid)) as domain:
         resource.prlimit(info.host.pid, resource.RLIMIT_FSIZE, (SIZE // 2, SIZE // 2))  # larger than its input log
@@ -166,7 +164,7 @@ def test_a_host_that_cannot_write_to_the_disk_is_lost(primary: Side) -> None:
     wait_exit(info.host.pid)
 
 
-def test_a_disk_that_does_not_fit_is_refused(primary: Side, secondary: Side) -> None:
+def test_mismatched_disk_is_refused(primary: Side, secondary: Side) -> None:
     stopped = primary.guest(disk=SIZE)
     primary.processes[-1].kill()
     primary.processes[-1].wait()
@@ -184,6 +182,6 @@ def test_a_disk_that_does_not_fit_is_refused(primary: Side, secondary: Side) -> 
     with closing(primary.hypervisor.attach(info.domid)) as domain:
         image = capture(domain)
     fd = image.memfd()
-    with pytest.raises(HypervisorError, match="disk is not here"):
+    with pytest.raises(HypervisorError, match=r"disk .* does not exist"):
         secondary.hypervisor.prepare(info, fd).start(image.context, image.devices, image.populated)
     os.close(fd)

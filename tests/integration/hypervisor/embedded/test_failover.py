@@ -1,4 +1,4 @@
-"""Embedded guests that go on elsewhere, and the fence that makes sure of their old hosts."""
+"""Failover of embedded guests, and the fencing of their old hosts."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UsageError
+from checkpointd.util.problem import Problem
 from tests.support.processes import command_line, until
 from tests.support.rigs.embedded_guests import capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, stop_host, wait_exit, wait_step
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from tests.support.rigs.embedded_guests import Side
 
 
-def test_an_activated_guest_goes_on_where_its_replica_stood(
+def test_promoted_guest_resumes_at_replica_step(
     primary: Side, secondary: Side, transports: list[UdpTransport], tmp_path: Path
 ) -> None:
     info = primary.guest(domid=4)
@@ -47,13 +48,13 @@ def test_an_activated_guest_goes_on_where_its_replica_stood(
     domain = primary.hypervisor.attach(info.domid)
     with closing(domain):
         image = capture(domain)
-        lost = client.incr("n")  # beyond the replica: void, and executed anew
+        lost = client.incr("n")  # after the replica's step: void, and executed again
     fd = image.memfd()
     incoming = secondary.hypervisor.prepare(info, fd)
     assert secondary.hypervisor.domains() == []
     os.kill(info.host.pid, signal.SIGKILL)
     started = incoming.start(image.context, image.devices, image.populated)
-    incoming.discard()  # no longer ours to discard
+    incoming.discard()  # no effect after start()
     assert secondary.hypervisor.domains() == [started]
     assert (started.uuid, started.domid, started.ram_pages) == (info.uuid, 4, 1024 - 50)
     assert started.host.pid != info.host.pid
@@ -76,8 +77,8 @@ def test_an_activated_guest_goes_on_where_its_replica_stood(
     os.close(fd)
 
 
-# The process that waits for an activation, which notes what it loads after that.
-TELLS_WHAT_IT_LOADS = """
+# The waiting host process, instrumented to record the modules that it loads after the start request.
+RECORDS_IMPORTS = """
 import atexit, sys
 from pathlib import Path
 from checkpointd.hypervisor.embedded import incoming, protocol
@@ -93,12 +94,12 @@ sys.exit(incoming.main(sys.argv[1:]))
 """
 
 
-def test_an_activation_loads_nothing_that_may_be_gone_by_then(
+def test_failover_imports_no_modules(
     primary: Side, secondary: Side, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Python itself loads parts of its library at their first use."""
     note = tmp_path / "late"
-    program = TELLS_WHAT_IT_LOADS.format(path=str(note))
+    program = RECORDS_IMPORTS.format(path=str(note))
     monkeypatch.setattr(
         "checkpointd.hypervisor.embedded.incoming.module_command",
         lambda name, order: (sys.executable, "-P", "-c", program, order),
@@ -116,10 +117,8 @@ def test_an_activation_loads_nothing_that_may_be_gone_by_then(
     assert note.read_text() == "late:"
 
 
-def test_a_guest_that_runs_is_started_though_no_thread_is_left_to_wait_for_its_end(
-    primary: Side, secondary: Side, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Taken for a failure, the start would be tried again beside the guest."""
+def test_start_succeeds_without_reaper_thread(primary: Side, secondary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If this counted as a failure, the retry would start a second copy of the guest."""
     info = primary.guest()
     with closing(primary.hypervisor.attach(info.domid)) as domain:
         image = capture(domain)
@@ -139,37 +138,35 @@ def test_a_guest_that_runs_is_started_though_no_thread_is_left_to_wait_for_its_e
     incoming._process.wait(PATIENCE)
 
 
-def test_a_start_that_was_given_up_is_killed_and_not_waited_for(
-    primary: Side, secondary: Side, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A host that does not answer may be about to run the guest: then its memory no longer fits its context."""
+def test_timed_out_start_kills_host_process(primary: Side, secondary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unresponsive host may be about to run the guest, after which the memory would not match the context."""
     info = primary.guest()
     with closing(primary.hypervisor.attach(info.domid)) as domain:
         image = capture(domain)
     fd = image.memfd()
     incoming = secondary.hypervisor.prepare(info, fd)
 
-    def gives_up(*_: object) -> None:
+    def times_out(*_: object) -> None:
         raise HypervisorError("did not answer in time")
 
     with monkeypatch.context() as late:
-        late.setattr(incoming, "_order_start", gives_up)
+        late.setattr(incoming, "_request_start", times_out)
         with pytest.raises(HypervisorError, match="in time"):
             incoming.start(image.context, image.devices, image.populated)
     assert incoming._process.returncode == -signal.SIGKILL
     os.close(fd)
 
 
-def test_a_fence_orders_only_its_own_host(primary: Side) -> None:
-    """A guest that reboots moves to the next place, and another may have its old one."""
+def test_fence_ignores_other_host_on_reused_socket(primary: Side) -> None:
+    """A guest that reboots moves to the next domain directory, and another guest may claim the old one."""
     old, other = primary.guest(domid=4), primary.guest(domid=5)
     with closing(EmbeddedFence(replace(old.host, control=other.host.control))) as fence:
         assert fence.fence(PATIENCE).fenced
     wait_exit(old.host.pid)
-    assert toolstack.look(other).step >= 0
+    assert toolstack.query(other).step >= 0
 
 
-def test_a_torn_replica_is_not_run(primary: Side, secondary: Side, transports: list[UdpTransport]) -> None:
+def test_torn_replica_is_not_started(primary: Side, secondary: Side, transports: list[UdpTransport]) -> None:
     info = primary.guest()
     client_of(info, transports).incr("n")
     domain = primary.hypervisor.attach(info.domid)
@@ -207,7 +204,7 @@ sys.stdin.read()
 """
 
 
-def test_what_is_prepared_goes_with_its_creator(primary: Side, secondary: Side, tmp_path: Path) -> None:
+def test_waiting_host_exits_with_its_creator(primary: Side, secondary: Side, tmp_path: Path) -> None:
     info = primary.guest()
     with subprocess.Popen(
         [sys.executable, "-c", CREATOR, str(tmp_path), json.dumps(asdict(info))],
@@ -223,7 +220,7 @@ def test_what_is_prepared_goes_with_its_creator(primary: Side, secondary: Side, 
     assert secondary.hypervisor.domains() == []
 
 
-def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
+def test_guest_command_lists_resumes_and_destroys_promoted_guest(
     primary: Side, secondary: Side, transports: list[UdpTransport], capsys: pytest.CaptureFixture[str]
 ) -> None:
     info = primary.guest("dirty:10@100", domid=4, name="web")
@@ -245,7 +242,7 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
         image.context, image.devices, image.populated, paused=True, term=2
     )
     os.close(fd)
-    view = toolstack.look(started)
+    view = toolstack.query(started)
     assert (view.paused, view.step) == (True, image.step)
     assert guest("list", "--namespace", "secondary").splitlines() == [
         f"domain 4 (web) in secondary, started by a failover in term 2, UUID {info.uuid}",
@@ -254,7 +251,7 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
         "  otherwise: checkpointd guest resume --domid 4 --namespace secondary",
     ]
     copy = primary.guest(domid=6, uuid=info.uuid)
-    guest("resume", "--domid", "4", code=DomainBusyError.exit_code)  # of one guest only one may run
+    guest("resume", "--domid", "4", code=DomainBusyError.exit_code)  # only one copy of a guest may run
     toolstack.pause(copy)
     guest("resume", "--domid", "4")
     toolstack.destroy(copy)
@@ -265,22 +262,22 @@ def test_the_operator_of_an_activated_guest_finds_it_and_gives_it_orders(
     transports.append(UdpTransport(str(info.config["address"])))
     transports[-1].send(b"c 1 reboot")
     until(lambda: [found.domid for found in secondary.hypervisor.domains()] == [5], "its next domain")
-    assert secondary.hypervisor.find(uuid=info.uuid).promoted_term == 2, "it lives in the same term"
+    assert secondary.hypervisor.find(uuid=info.uuid).promoted_term == 2, "a reboot keeps the term"
     assert "checkpointd guest --domid 5 --namespace secondary" in command_line(started.host.pid)
-    guest("destroy", "--domid", "5", code=UsageError.exit_code)  # which of the two?
+    guest("destroy", "--domid", "5", code=UsageError.exit_code)  # ambiguous
     guest("destroy", "--domid", "5", "--namespace", "secondary")
     wait_exit(started.host.pid)
     assert guest("list").splitlines()[0] == f"domain 5 ({other.name}) in primary, started manually, UUID {other.uuid}"
 
 
-def test_who_names_a_guest_on_the_wrong_side_is_told_the_right_one(primary: Side, secondary: Side) -> None:
+def test_find_in_wrong_namespace_names_right_one(primary: Side, secondary: Side) -> None:
     """After a failover an operator may repeat the command that protected the guest before."""
     secondary.guest(domid=4)
-    with pytest.raises(NoSuchDomainError, match="add --namespace secondary"):
+    with pytest.raises(NoSuchDomainError, match="Add --namespace secondary"):
         primary.hypervisor.find(domid=4)
 
 
-def test_fencing_a_live_host(primary: Side) -> None:
+def test_fence_running_host_destroys_guest(primary: Side) -> None:
     info = primary.guest()
     with closing(EmbeddedFence(info.host)) as fence:
         view = fence.probe(PATIENCE)
@@ -290,16 +287,16 @@ def test_fencing_a_live_host(primary: Side) -> None:
             assert view.engine_attached
             result = fence.fence(PATIENCE)
         assert result.fenced
-        assert "at our order" in result.detail
+        assert "on request" in result.detail
         assert fence.probe(PATIENCE).alive is False
-        assert fence.fence(PATIENCE).fenced  # it stays so
+        assert fence.fence(PATIENCE).fenced  # idempotent
     assert primary.hypervisor.domains() == []
 
 
-def test_an_engine_that_has_attached_since_is_another_one(primary: Side) -> None:
+def test_probe_reports_later_engine_as_another(primary: Side) -> None:
     info = primary.guest()
     with closing(primary.hypervisor.attach(info.domid)):
-        fence = EmbeddedFence(info.host)  # as a session makes it, which is this engine's
+        fence = EmbeddedFence(info.host)  # as this engine's session would create it
     with closing(fence):
         assert not fence.probe(PATIENCE).another_engine
         with closing(primary.hypervisor.attach(info.domid)):
@@ -307,7 +304,7 @@ def test_an_engine_that_has_attached_since_is_another_one(primary: Side) -> None
             assert (view.alive, view.engine_attached, view.another_engine) == (True, True, True)
 
 
-def test_fencing_a_stopped_host(primary: Side) -> None:
+def test_fence_stopped_host_kills_it(primary: Side) -> None:
     info = primary.guest()
     stop_host(info)
     with closing(EmbeddedFence(info.host)) as fence:
@@ -319,7 +316,7 @@ def test_fencing_a_stopped_host(primary: Side) -> None:
     assert primary.hypervisor.domains() == []
 
 
-def test_fencing_a_host_that_is_gone(primary: Side) -> None:
+def test_fence_exited_host_succeeds(primary: Side) -> None:
     info = primary.guest()
     with closing(EmbeddedFence(info.host)) as before:
         wait_exit(info.host.pid, signal.SIGKILL)
@@ -329,44 +326,44 @@ def test_fencing_a_host_that_is_gone(primary: Side) -> None:
                 assert fence.fence(PATIENCE).fenced
 
 
-def test_a_reused_pid_is_not_fenced(primary: Side) -> None:
+def test_fence_does_not_kill_reused_pid(primary: Side) -> None:
     info = primary.guest()
     impostor = replace(info.host, start_time=info.host.start_time - 1)
     with closing(EmbeddedFence(impostor)) as fence:
-        assert fence.fence(PATIENCE).fenced  # the host it was made for is gone
-    assert toolstack.look(info).step == 0  # and who has its number now is left alone
+        assert fence.fence(PATIENCE).fenced  # the original host is gone
+    assert toolstack.query(info).step == 0  # the process that has its pid is unaffected
 
 
-def test_a_host_of_another_boot_is_not_fenced(primary: Side) -> None:
+def test_fence_host_of_another_boot_fails(primary: Side) -> None:
     info = primary.guest()
     with closing(EmbeddedFence(replace(info.host, boot_id="another"))) as fence:
         assert fence.probe(PATIENCE).alive is None
         result = fence.fence(PATIENCE)
     assert not result.fenced
     assert "another machine" in result.detail
-    toolstack.look(info)
+    toolstack.query(info)
 
 
-def test_guests_that_ask_together_share_a_rehearsal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rehearsal takes a processor a tenth of a second, and a standby may have sixty guests."""
+def test_concurrent_restore_checks_share_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A check takes 0.1 s of CPU time, and a secondary may have sixty guests."""
     hypervisor = EmbeddedHypervisor("secondary", tmp_path)
-    began, going_on = threading.Event(), threading.Event()
-    found = iter(["not yet", ""])
+    began, proceed = threading.Event(), threading.Event()
+    found = iter([Problem("guest-host-failed", "not yet"), None])
     clock = count(1)
 
-    def rehearse(namespace: Path) -> str:
+    def check(namespace: Path) -> Problem | None:
         began.set()
-        assert going_on.wait(PATIENCE)
+        assert proceed.wait(PATIENCE)
         return next(found)
 
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.incoming.rehearse", rehearse)
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.incoming.check_can_start", check)
     ticks = SimpleNamespace(monotonic=lambda: next(clock))
     monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.time", ticks)
     with ThreadPoolExecutor(8) as pool:
         first = pool.submit(hypervisor.check_can_restore, "")
         assert began.wait(PATIENCE)
         others = [pool.submit(hypervisor.check_can_restore, "") for _ in range(7)]
-        until(lambda: repr(clock) == "count(10)", "all of them to have asked")  # the first has looked twice
-        going_on.set()
+        until(lambda: repr(clock) == "count(10)", "all callers to wait")  # the first reads it twice
+        proceed.set()
         assert str(first.result()) == "not yet"
         assert {other.result() for other in others} == {None}

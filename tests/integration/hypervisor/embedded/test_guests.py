@@ -1,4 +1,4 @@
-"""Embedded guests as processes: reboot, load, faults, the command."""
+"""Embedded guests as processes: reboots, load, failpoints, and `checkpointd guest`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from checkpointd.cli.main import main
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
-from checkpointd.hypervisor.embedded.kv import Load, UdpTransport
+from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.stream.writer import write_image
 from checkpointd.util import failpoints
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tests.support.rigs.embedded_guests import Side
 
 
-def test_a_reboot_is_a_new_domain_in_the_same_process(primary: Side, transports: list[UdpTransport]) -> None:
+def test_reboot_creates_new_domain_in_same_process(primary: Side, transports: list[UdpTransport]) -> None:
     info = primary.guest(domid=4, name="web")
     other = primary.guest(domid=5)
     client = client_of(info, transports)
@@ -49,48 +49,48 @@ def test_a_reboot_is_a_new_domain_in_the_same_process(primary: Side, transports:
     assert (found.domid, found.name, found.config) == (6, "web", info.config)  # 5 is taken
     assert (found.host.pid, found.host.start_time) == (info.host.pid, info.host.start_time)
     assert primary.hypervisor.domains() == [other, found]
-    with closing(EmbeddedFence(info.host)) as blind:  # as one that cannot see the guest's files
+    with closing(EmbeddedFence(info.host)) as blind:  # like a fence that cannot access the guest's files
         assert not blind.probe(PATIENCE).another_engine
     with closing(fence):
         view = fence.probe(PATIENCE)
         assert (view.alive, view.another_engine) == (True, True), "it waits for an engine, and is not stuck"
-        heir = primary.guest(domid=4)  # in its old place
+        heir = primary.guest(domid=4)  # in the old domain directory
         assert fence.probe(PATIENCE) == view
         assert fence.fence(PATIENCE).fenced
     assert primary.hypervisor.domains() == [heir, other]
 
 
-def test_a_guest_that_appears_between_two_looks_is_found(primary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_find_returns_guest_that_appears_between_scans(primary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
     info = primary.guest(domid=4)
     monkeypatch.setattr(primary.hypervisor, "domains", list)
     assert primary.hypervisor.find(uuid=info.uuid) == info
 
 
-def test_a_guest_that_ends_between_two_looks_has_not_lost_its_host(
+def test_guest_destroyed_during_ended_is_not_reported_as_host_lost(
     primary: Side, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A host that was destroyed is not reported as lost, because the standby would start the guest again."""
+    """Otherwise the secondary would start the destroyed guest again."""
     info = primary.guest()
 
     class Between:
-        """The library, whose guest ends as soon as the first thing was looked at."""
+        """Wraps the library, and destroys the guest after the first of the two checks."""
 
         def __getattr__(self, name: str) -> Any:
-            return lambda *arguments: self._look(name, arguments)
+            return lambda *arguments: self._call(name, arguments)
 
-        def _look(self, name: str, arguments: tuple[Any, ...]) -> Any:
+        def _call(self, name: str, arguments: tuple[Any, ...]) -> Any:
             found = getattr(lib, name)(*arguments)
             if name in ("client_hung_up", "control_read_stats") and primary.hypervisor.domains():
                 toolstack.destroy(info)
                 wait_exit(info.host.pid)
             return found
 
-    with closing(primary.hypervisor.attach(info.domid)) as engine, monkeypatch.context() as looked:
-        looked.setattr("checkpointd.hypervisor.embedded.domain.lib", Between())
+    with closing(primary.hypervisor.attach(info.domid)) as engine, monkeypatch.context() as patched:
+        patched.setattr("checkpointd.hypervisor.embedded.domain.lib", Between())
         assert engine.ended() is EndReason.DESTROYED
 
 
-def test_many_guests_at_once(primary: Side, transports: list[UdpTransport]) -> None:
+def test_several_guests_run_independently(primary: Side, transports: list[UdpTransport]) -> None:
     guests = [primary.guest(pages=64) for _ in range(6)]
     assert [info.domid for info in primary.hypervisor.domains()] == [1, 2, 3, 4, 5, 6]
     for turn in range(1, 4):
@@ -98,38 +98,38 @@ def test_many_guests_at_once(primary: Side, transports: list[UdpTransport]) -> N
             assert client_of(info, transports, f"c{turn}").incr(f"k{index}").value == str(turn)
 
 
-def test_the_load_sees_no_violation_and_loses_nothing(primary: Side, transports: list[UdpTransport]) -> None:
+def test_kv_load_reports_no_violations_or_timeouts(primary: Side, transports: list[UdpTransport]) -> None:
     info = primary.guest()
     transports += [UdpTransport(str(info.config["address"])) for _ in range(3)]
-    loads = [Load(transport, seed=seed) for seed, transport in enumerate(transports)]
+    loads = [KvLoad(transport, seed=seed) for seed, transport in enumerate(transports)]
     for load in loads:
         load.start()
     wait_step(info, 500)
     for load in loads:
         report = load.stop()
         assert report.violations == ()
-        assert report.silent == 0
+        assert report.unanswered == 0
         assert report.answered > 50
 
 
-def test_a_guest_that_is_late_does_not_rest(primary: Side) -> None:
-    """After a pause its steps are due: a rest then would seem to be what protection costs."""
+def test_guest_behind_schedule_does_not_sleep(primary: Side) -> None:
+    """After a pause its steps are overdue. Sleeping then would be measured as the overhead of protection."""
     info = primary.guest("compute:16")
     toolstack.pause(info)
     toolstack.unpause(info)
-    begin = toolstack.look(info).step + 1
+    begin = toolstack.query(info).step + 1
     wait_step(info, begin)
     before = _threads(info.host.pid)
     wait_step(info, begin + 5_000)
     after = _threads(info.host.pid)
     ran = {thread: after[thread][0] - before[thread][0] for thread in after}
-    # The thread that answers us may run as much, and rests after each answer.
+    # The control thread may use as much CPU time, and sleeps after each reply.
     busy = [thread for thread, ns in ran.items() if ns > max(ran.values()) / 4]
     assert 0 in [after[thread][1] - before[thread][1] for thread in busy]
 
 
 def _threads(pid: int) -> dict[str, tuple[int, int]]:
-    """For each thread: how long it has run, in ns, and how often it gave up its processor of its own accord."""
+    """Return each thread's CPU time in ns and its number of voluntary context switches."""
     found = {}
     for thread in Path(f"/proc/{pid}/task").iterdir():
         ran = int((thread / "schedstat").read_text().split()[0])
@@ -138,7 +138,7 @@ def _threads(pid: int) -> dict[str, tuple[int, int]]:
     return found
 
 
-def test_faults_of_the_table(primary: Side) -> None:
+def test_table_failpoints_trigger_on_configured_hit(primary: Side) -> None:
     info = primary.guest()
     failpoints.arm("hv.harvest@2=fail,hv.suspend@2=fail+again,hv.map@3=kill-host")
     domain = primary.hypervisor.attach(info.domid)
@@ -157,21 +157,19 @@ def test_faults_of_the_table(primary: Side) -> None:
         assert domain.ended() is EndReason.HOST_LOST
 
 
-def test_an_unknown_fault_point_is_refused(primary: Side) -> None:
+def test_unknown_failpoint_or_action_is_refused(primary: Side) -> None:
     info = primary.guest()
-    for spec in ("hv.harwest=fail", "hv.map=kill-nobody"):
+    for spec in ("hv.harwest=fail", "hv.map=kill-unknown"):
         failpoints.arm(spec)
         with pytest.raises(UsageError):
             primary.hypervisor.attach(info.domid)
-    assert not toolstack.look(info).engine
+    assert not toolstack.query(info).engine
 
 
-def test_a_domid_is_one_hosts_and_a_dead_hosts_is_free(
-    primary: Side, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_domid_is_exclusive_until_host_dies(primary: Side, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     info = primary.guest(domid=9)
     assert main(["guest", "--domid", "9", "--run-dir", str(tmp_path)]) == 5
-    assert "domain 9 is running already" in capsys.readouterr().err
+    assert "Domain 9 is already running" in capsys.readouterr().err
     wait_exit(info.host.pid, signal.SIGKILL)
     first = primary.log(info).read_bytes()
     again = primary.guest(domid=9)
@@ -179,17 +177,17 @@ def test_a_domid_is_one_hosts_and_a_dead_hosts_is_free(
     assert primary.log(info).with_name("input.log.old").read_bytes() == first
 
 
-def test_all_bad_arguments_are_told_at_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_guest_command_reports_all_bad_arguments(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["guest", "--program", "vk", "--memory", "5kB", "--domid", "0", "--run-dir", str(tmp_path)]
     assert main(arguments) == 2
-    said = capsys.readouterr().err
-    assert "--program 'vk'" in said
-    assert "--memory" in said
-    assert "--domid" in said
+    stderr = capsys.readouterr().err
+    assert "--program 'vk'" in stderr
+    assert "--memory" in stderr
+    assert "--domid" in stderr
     assert main(["guest", "--until", "3"]) == 2
 
 
-def test_the_command_runs_a_guest_until_sigterm(
+def test_guest_command_runs_until_sigterm(
     primary: Side, tmp_path: Path, transports: list[UdpTransport], capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = [sys.executable, "-m", "checkpointd.cli.main", "guest", "--domid", "3", "--memory", "1MiB"]

@@ -1,4 +1,4 @@
-"""The oracle: a guest's memory, computed again from its input log."""
+"""The replay oracle recomputes a guest's memory from its input log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tests.support.rigs.embedded_guests import Side
 
 
-def test_replay_computes_a_kv_guests_memory(primary: Side, transports: list[UdpTransport]) -> None:
+def test_replay_matches_kv_guest_memory(primary: Side, transports: list[UdpTransport]) -> None:
     info = primary.guest(pages=2048)
     client = client_of(info, transports)
     rng = random.Random(11)
@@ -31,7 +31,7 @@ def test_replay_computes_a_kv_guests_memory(primary: Side, transports: list[UdpT
     transports[0].send(b"\0\xff garbage")
     out = rng.sample(range(2048), 300)
     moved = toolstack.balloon_out(info, out)
-    assert 0 < moved < 300  # it keeps what its store lives in
+    assert 0 < moved < 300  # the store's pages are kept
     assert toolstack.balloon_in(info, out[:100]) > 0
     domain = primary.hypervisor.attach(info.domid)
     with closing(domain):
@@ -47,19 +47,19 @@ def test_replay_computes_a_kv_guests_memory(primary: Side, transports: list[UdpT
         assert memory.diff(image.memory, fewer).missing == [1]
     with replay([primary.log(info)]) as memory:
         assert memory.step == image.step + 1
-        assert memory.diff(image.memory, image.populated).changed  # one step on is another memory
+        assert memory.diff(image.memory, image.populated).changed  # the memory differs one step later
     with pytest.raises(StateError, match=f"no input for step {image.step + 2}"):
         replay([primary.log(info)], image.step + 2)
 
 
-def test_replay_computes_a_dirty_guests_memory(primary: Side) -> None:
+def test_replay_matches_dirty_guest_memory(primary: Side) -> None:
     info = primary.guest("dirty:500@100")
     wait_step(info, 1000)
     pfns = random.Random(3).sample(range(1, 1024), 400)
     assert toolstack.balloon_out(info, pfns) == 400
-    wait_step(info, toolstack.look(info).step + 500)
+    wait_step(info, toolstack.query(info).step + 500)
     assert toolstack.balloon_in(info, pfns[:200]) == 200
-    wait_step(info, toolstack.look(info).step + 500)
+    wait_step(info, toolstack.query(info).step + 500)
     domain = primary.hypervisor.attach(info.domid)
     with closing(domain):
         image = capture(domain)
@@ -70,7 +70,7 @@ def test_replay_computes_a_dirty_guests_memory(primary: Side) -> None:
             assert not memory.diff(state.memory, state.populated)
 
 
-def test_input_is_in_the_log_before_the_guest_sees_it(
+def test_input_is_logged_before_guest_receives_it(
     primary: Side, transports: list[UdpTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(failpoints.ENVIRONMENT, "host.input-logged@3=kill")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import cycle
 from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.embedded.kv import Load, SilenceError
+from checkpointd.hypervisor.embedded.kv import KvLoad, KvTimeoutError
 from tests.support.chaos.operators.checks import History, Reply, SplitBrainDetector
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class _FloodTransport:
 
     def send(self, data: bytes) -> None:
         if self.disconnected:
-            raise SilenceError("disconnected")
+            raise KvTimeoutError("disconnected")
         name = b" ".join(data.split(b" ", 2)[:2])
         if name not in self._sent:
             self._sent = {name: time.monotonic()}
@@ -101,7 +101,7 @@ class ClientGroup:
         self._asked = 0.0  # send time of the latest request that got a reply
         self._transports = [_FloodTransport(addresses, self) for _ in range(WORKERS)]
         self._loads = [
-            Load(transport, seed=seed + number, pause=PAUSE, keys=KEYS, patience=REQUEST_TIMEOUT, disk=disk)
+            KvLoad(transport, seed=seed + number, pause=PAUSE, keys=KEYS, timeout=REQUEST_TIMEOUT, disk=disk)
             for number, transport in enumerate(self._transports)
         ]
         self._addresses = addresses

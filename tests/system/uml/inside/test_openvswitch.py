@@ -95,7 +95,7 @@ def output(net: Network, tmp_path: Path) -> Iterator[NetworkOutput]:
     The flows are installed directly, because ovs-vswitchd finds no CPU in user-mode Linux and so handles no upcalls.
     """
     need_openvswitch()
-    net.guest.silence()
+    net.guest.disable_ipv6()
     switch = tc.OPEN_VSWITCH
     net.dom0.run("ovs-dpctl", "add-dp", switch)
     for port in (VIF, "uplink"):

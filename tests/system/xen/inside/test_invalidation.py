@@ -171,20 +171,22 @@ def out_and_in(engine: Engine, *, polls: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("deaf", "polls"), [(False, True), (False, False), (True, False)], ids=["polled", "polled-in-the-pause", "ignored"]
+    ("ignore_changes", "polls"),
+    [(False, True), (False, False), (True, False)],
+    ids=["polled", "polled-in-the-pause", "ignored"],
 )
 def test_frames_replaced_within_an_epoch_are_replicated(
-    attach: Callable[..., Engine], truth: Truth, deaf: bool, polls: bool
+    attach: Callable[..., Engine], truth: Truth, ignore_changes: bool, polls: bool
 ) -> None:
     """An engine that receives invalidations stages no stale contents, even if its mappings last until the pause. One
     that ignores them does, which proves that the test can detect it.
     """
-    engine = attach(deaf=deaf)
+    engine = attach(ignore_changes=ignore_changes)
     engine.epoch()
     out_and_in(engine, polls=polls)
     engine.epoch()
     engine.epoch(stay=True)
-    assert bool(truth.wrong(engine)) == deaf
+    assert bool(truth.wrong(engine)) == ignore_changes
 
 
 def test_ballooned_out_frames_are_uncharged_within_a_second(attach: Callable[..., Engine]) -> None:

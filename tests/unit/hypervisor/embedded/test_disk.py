@@ -1,4 +1,4 @@
-"""The guest's side of its disk: requests in RAM, what a boot finds again, and the disk that replay computes."""
+"""The guest's disk driver: requests in RAM, loading at boot, and the disk that replay computes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.hypervisor.embedded.lib import lib
-from checkpointd.hypervisor.embedded.replay import moment, replay
+from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.util.errors import StateError
 from tests.support.fakes.bare_guest import Guest, entry, write_log
 
@@ -25,7 +25,7 @@ def slot(number: int) -> bytes:
 
 
 def boot(disk: dict[int, bytes], blocks: int, program: str = "kv", nr_pfns: int = 64) -> Guest:
-    """Boot a guest from what its disk has."""
+    """Boot a guest from this disk content."""
     guest = Guest(program, nr_pfns, blocks)
     for block, data in sorted(disk.items()):
         guest.step(READ, struct.pack("<Q", block) + data)
@@ -34,25 +34,25 @@ def boot(disk: dict[int, bytes], blocks: int, program: str = "kv", nr_pfns: int 
     return guest
 
 
-def test_a_save_is_answered_once_it_is_on_the_disk() -> None:
+def test_save_is_answered_after_write_completes() -> None:
     guest = boot({}, 16)
     guest.ask("a 1 set k v")
     assert guest.ask("a 2 save k") == ""
     (write,) = guest.memory.in_flight()
     assert b"k\0" in write[1]
-    assert guest.ask("a 2 save k") == ""  # a retry: it is on its way
+    assert guest.ask("a 2 save k") == ""  # a retry while the write is in flight
     guest.ask("b 1 set k w")
     answer = guest.step(DONE, slot(0))
-    assert answer == "a 2 6 ok 1 v"  # what was saved, and not what the key has by now
+    assert answer == "a 2 6 ok 1 v"  # the saved value, not the current one
     assert guest.ask("a 2 save k") == answer
     assert guest.memory.in_flight() == []
     guest.ask("a 3 save k")
-    guest.ask("a 4 ping")  # it asks for something else
+    guest.ask("a 4 ping")  # the client moves on to another request
     assert guest.step(DONE, slot(0)) == ""
     guest.memory.close()
 
 
-def test_a_save_that_finds_no_room_is_as_if_lost() -> None:
+def test_save_without_free_slot_is_dropped() -> None:
     guest = boot({}, 16)
     for client in range(SLOTS):
         guest.ask(f"c{client} 1 save k")
@@ -64,29 +64,29 @@ def test_a_save_that_finds_no_room_is_as_if_lost() -> None:
     guest.memory.close()
 
 
-def test_without_a_disk_nothing_is_saved() -> None:
+def test_save_without_disk_fails() -> None:
     guest = Guest()
     assert guest.ask("a 1 save k") == "a 1 1 err no disk"
     guest.memory.close()
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_was_saved_is_found_after_each_boot_from_the_disk_alone(seed: int) -> None:
-    """The store is nearly full, so that keys are on other pages than their own."""
+def test_saved_values_survive_every_boot(seed: int) -> None:
+    """The store is nearly full, so that keys spill into other pages."""
     rng = random.Random(seed)
     disk: dict[int, bytes] = {}
     saved: dict[str, int] = {}  # the version of each key that is certainly on the disk
-    for life in range(6):
+    for boot_number in range(6):
         guest = boot(disk, 8, nr_pfns=rng.choice([64, 100]))
         for key, version in saved.items():
             assert int(guest.ask(f"{key} 1 get {key}").split()[4]) >= version
         for turn in range(1, 120):
             key = f"k{rng.randrange(150)}"
-            if "err full" in guest.ask(f"w{life} {2 * turn} incr {key}") or rng.random() < 0.6:
+            if "err full" in guest.ask(f"w{boot_number} {2 * turn} incr {key}") or rng.random() < 0.6:
                 continue
-            guest.ask(f"w{life} {2 * turn + 1} save {key}")
+            guest.ask(f"w{boot_number} {2 * turn + 1} save {key}")
             ((block, data),) = guest.memory.in_flight()
-            if rng.random() < 0.03:  # the power fails: the write may be there or not
+            if rng.random() < 0.03:  # power failure: the write may or may not be on the disk
                 disk.update({block: data} if rng.random() < 0.5 else {})
                 break
             disk[block] = data
@@ -96,14 +96,14 @@ def test_what_was_saved_is_found_after_each_boot_from_the_disk_alone(seed: int) 
 
 
 @pytest.mark.parametrize("program", ["kv", "disk:16"])
-def test_a_guest_crashes_on_a_disk_that_it_has_not_written(program: str) -> None:
+def test_guest_crashes_on_foreign_disk_content(program: str) -> None:
     guest = Guest(program, disk_blocks=16)
     guest.step(READ, struct.pack("<Q", 3) + b"\xff" * BLOCK)
     assert guest.result.end == lib.END_CRASH
     guest.memory.close()
 
 
-def test_the_load_writes_all_over_its_disk_and_knows_its_sectors_again() -> None:
+def test_disk_program_covers_disk_and_accepts_torn_blocks() -> None:
     guest = boot({}, 64, "disk:16")
     disk: dict[int, bytes] = {}
     for _ in range(200):
@@ -116,8 +116,8 @@ def test_the_load_writes_all_over_its_disk_and_knows_its_sectors_again() -> None
     boot(disk, 64, "disk:16").memory.close()
 
 
-def test_replay_computes_the_disk(tmp_path: Path) -> None:
-    # A key without a value, saved by request 7 of a life before, in step 70.
+def test_replay_computes_disk_content(tmp_path: Path) -> None:
+    # A key without a value, saved by request 7 in step 70 of an earlier boot.
     saved = b"k0".ljust(240, b"\0") + struct.pack("<QQ", 7, 70)
     before = struct.pack("<Q", 1) + saved + bytes(BLOCK - 256)
     inputs = [
@@ -152,7 +152,7 @@ def test_replay_computes_the_disk(tmp_path: Path) -> None:
             assert memory.diff_disk(volume) == different, until
     for content, step in ((old, 2), (new, 4)):  # after the boot; the save
         volume.write_bytes(content)
-        assert moment([log], volume) == step
+        assert disk_step([log], volume) == step
     volume.write_bytes(b"")
     with replay([log]) as memory, pytest.raises(StateError, match="has 0 bytes"):
         memory.diff_disk(volume)

@@ -1,4 +1,4 @@
-"""A fence never raises: what it raised would end the secondary in the middle of a failover."""
+"""A fence never raises, because an exception would end the secondary during a failover."""
 
 from __future__ import annotations
 
@@ -17,41 +17,41 @@ if TYPE_CHECKING:
 LIMIT = 30.0  # s
 
 
-def test_a_host_that_exits_between_the_order_and_the_kill_is_fenced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_that_exits_just_before_kill_is_fenced(monkeypatch: pytest.MonkeyPatch) -> None:
     host = subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE)
     assert host.stdin is not None
     with host.stdin, closing(EmbeddedFence(identify(host.pid))) as fence:
-        looked: list[float] = []
+        waits: list[float] = []
         gone = fence._gone
 
-        def exits_after_the_look(timeout: float) -> bool:
-            looked.append(timeout)
-            if len(looked) == 2:  # after the order: the polite wait is over, and it has not gone yet
+        def exits_after_wait(timeout: float) -> bool:
+            waits.append(timeout)
+            if len(waits) == 2:  # the wait after the destroy request has just timed out
                 host.kill()
                 host.wait()
                 return False
             return gone(timeout)
 
-        def obeys(op: str, timeout: float) -> dict[str, Any]:
+        def accepts(op: str, timeout: float) -> dict[str, Any]:
             return {}
 
-        monkeypatch.setattr(fence, "_gone", exits_after_the_look)
-        monkeypatch.setattr(fence, "_order", obeys)
+        monkeypatch.setattr(fence, "_gone", exits_after_wait)
+        monkeypatch.setattr(fence, "_request", accepts)
         assert fence.fence(LIMIT).fenced
 
 
-def test_a_host_that_may_not_be_killed_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A host may also take the order to end, and then not end."""
+def test_kill_permission_error_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The host accepts the destroy request, but does not exit."""
 
     def refuse(pidfd: int, number: int) -> None:
         raise PermissionError
 
-    def obeys(op: str, timeout: float) -> dict[str, Any]:
+    def accepts(op: str, timeout: float) -> dict[str, Any]:
         return {}
 
     with closing(EmbeddedFence(identify(os.getpid()))) as fence:
         monkeypatch.setattr(signal, "pidfd_send_signal", refuse)
-        monkeypatch.setattr(fence, "_order", obeys)
+        monkeypatch.setattr(fence, "_request", accepts)
         result = fence.fence(0.1)
     assert not result.fenced
     assert "another user" in result.detail

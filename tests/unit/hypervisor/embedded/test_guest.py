@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir
 from checkpointd.hypervisor.embedded.host import bind
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.hypervisor.embedded.records import Context, static_records
+from checkpointd.hypervisor.embedded.records import GuestContext, static_records
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.stream.verify import verify
 from checkpointd.stream.writer import write_image
@@ -38,7 +38,7 @@ def guest():  # type: ignore[no-untyped-def]  # a generator of Guest
     guest.memory.close()
 
 
-def test_the_store(guest: Guest) -> None:
+def test_kv_executes_each_verb(guest: Guest) -> None:
     assert guest.ask("a 1 set k hello world") == "a 1 1 ok 1 hello world"
     assert guest.ask("b 1 get k") == "b 1 2 ok 1 hello world"
     assert guest.ask("a 2 incr n") == "a 2 3 ok 1 1"
@@ -49,7 +49,7 @@ def test_the_store(guest: Guest) -> None:
     assert guest.ask("a 7 set") == "a 7 8 err no key"
 
 
-def test_a_retry_is_answered_and_not_executed_twice(guest: Guest) -> None:
+def test_kv_retry_is_not_executed_twice(guest: Guest) -> None:
     first = guest.ask("a 1 incr n")
     assert guest.ask("a 1 incr n") == first
     assert guest.ask("a 2 incr n") == "a 2 3 ok 2 2"
@@ -74,13 +74,13 @@ def test_a_retry_is_answered_and_not_executed_twice(guest: Guest) -> None:
         b"a 9999999999999999999 ping",
     ],
 )
-def test_garbage_is_answered_as_such_and_changes_nothing_but_the_step(guest: Guest, data: bytes) -> None:
+def test_kv_malformed_request_changes_only_step(guest: Guest, data: bytes) -> None:
     before = [guest.memory.page(pfn) for pfn in range(1, 64)]
     assert guest.ask(data).endswith("1 err bad request")
     assert [guest.memory.page(pfn) for pfn in range(1, 64)] == before
 
 
-def test_a_full_store_says_so_and_keeps_what_it_has() -> None:
+def test_kv_full_store_rejects_new_keys_and_keeps_old() -> None:
     guest = Guest(nr_pfns=16)  # eight pages of values
     replies = [guest.ask(f"a {seq} set key{seq} {seq}") for seq in range(1, 200)]
     kept = [seq for seq, reply in enumerate(replies, 1) if " ok " in reply]
@@ -91,12 +91,12 @@ def test_a_full_store_says_so_and_keeps_what_it_has() -> None:
     guest.memory.close()
 
 
-def test_the_client_silent_longest_is_forgotten_first() -> None:
+def test_kv_evicts_least_recently_used_client() -> None:
     guest = Guest(nr_pfns=16)  # two pages of eight clients
     for client in range(40):
         guest.ask(f"c{client} 1 incr n")
-    assert guest.ask("c39 1 incr n") == "c39 1 40 ok 40 40"  # remembered
-    assert guest.ask("c0 1 incr n").endswith("ok 41 41")  # long forgotten, so it is new
+    assert guest.ask("c39 1 incr n") == "c39 1 40 ok 40 40"  # still stored
+    assert guest.ask("c0 1 incr n").endswith("ok 41 41")  # evicted, so it is executed again
     guest.memory.close()
 
 
@@ -122,12 +122,12 @@ def test_the_client_silent_longest_is_forgotten_first() -> None:
         ("compute:5@1", False),
     ],
 )
-def test_programs(text: str, known: bool) -> None:
+def test_program_parse_accepts_only_valid_programs(text: str, known: bool) -> None:
     assert lib.program_parse(text.encode(), ffi.new("struct program *")) is known
 
 
 @pytest.mark.parametrize("program", ["dirty:50@10", "compute:50"])
-def test_a_load_writes_each_of_its_pages_once_a_round(program: str) -> None:
+def test_load_program_writes_each_page_once_per_round(program: str) -> None:
     guest = Guest(program, nr_pfns=128)
     for _ in range(50):
         assert lib.guest_ticks(guest.machine, 1) == 0
@@ -152,13 +152,13 @@ steps = st.lists(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=40, deadline=None)
 @given(steps, st.data())
-def test_a_log_replays_to_one_memory_wherever_it_is_cut(
+def test_replay_is_identical_for_any_failover_step(
     tmp_path: Path, inputs: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     entries = [entry(step, kind, what % step if b"%d" in what else what) for step, (kind, what) in enumerate(inputs, 1)]
     whole = write_log(tmp_path / "whole", entries)
     cut = data.draw(st.integers(0, len(entries)))
-    # The first host died with entries that were never part of an epoch; the second goes on from the cut.
+    # The first host died with entries that were never part of an epoch; the second continues from the cut.
     void = [entry(step, DATAGRAM, b"x 1 incr lost") for step in range(cut + 1, cut + 3)]
     first = write_log(tmp_path / "first", entries[:cut] + void)
     second = write_log(tmp_path / "second", entries[cut:], base=cut)
@@ -175,7 +175,7 @@ def test_a_log_replays_to_one_memory_wherever_it_is_cut(
             assert memory.step == len(entries) - 1
 
 
-def test_damage_inside_a_log_is_found(tmp_path: Path) -> None:
+def test_replay_detects_corrupt_log(tmp_path: Path) -> None:
     entries = [entry(step, DATAGRAM, b"a %d incr n" % step) for step in range(1, 6)]
     path = write_log(tmp_path / "log", entries)
     whole = path.read_bytes()
@@ -187,7 +187,7 @@ def test_damage_inside_a_log_is_found(tmp_path: Path) -> None:
             replay([path])
 
 
-def test_logs_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
+def test_replay_refuses_mismatched_logs(tmp_path: Path) -> None:
     first = write_log(tmp_path / "1", [entry(1, DATAGRAM, b"a 1 ping")])
     other = write_log(tmp_path / "2", [], program="dirty:3", base=1)
     skipping = write_log(tmp_path / "3", [entry(2, DATAGRAM, b"a 1 ping")])
@@ -207,43 +207,43 @@ def test_logs_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
             replay(logs)
 
 
-def test_an_unknown_program_is_refused(tmp_path: Path) -> None:
+def test_replay_refuses_unknown_program(tmp_path: Path) -> None:
     with pytest.raises(StateError, match="does not know"):
         replay([write_log(tmp_path / "log", [], program="quake")])
 
 
-# ---- records, places, addresses ----
+# ---- records, domain directories, addresses ----
 
 
-def test_the_stream_of_an_embedded_guest_verifies(tmp_path: Path) -> None:
+def test_embedded_guest_stream_verifies(tmp_path: Path) -> None:
     with replay([write_log(tmp_path / "log", [entry(1, DATAGRAM, b"a 1 incr n")])]) as memory:
         image, tail = b"".join(memory.page(pfn) or b"" for pfn in range(64)), memory.context
     with (tmp_path / "image").open("wb") as file:
         write_image(file, static_records(), [(range(64), image)], tail)
     report = verify([(tmp_path / "image").read_bytes()])
     assert report.ok, report.findings
-    assert Context.parse(tail) == Context(1, 64, UUID, "kv")
+    assert GuestContext.parse(tail) == GuestContext(1, 64, UUID, "kv")
     for bad in (b"", tail[:-8], tail[:40] + b"?" + tail[41:], tail + b"12345678"):
         with pytest.raises(HypervisorError):
-            Context.parse(bad)
+            GuestContext.parse(bad)
 
 
-def test_a_place_is_claimed_by_one(tmp_path: Path) -> None:
+def test_domain_dir_claim_is_exclusive(tmp_path: Path) -> None:
     namespace = tmp_path / "embedded" / "primary"
-    place = DomainDir.claim(namespace, 4)
-    with pytest.raises(DomainBusyError, match="domain 4"):
+    domain_dir = DomainDir.claim(namespace, 4)
+    with pytest.raises(DomainBusyError, match="Domain 4"):
         DomainDir.claim(namespace, 4)
     following = DomainDir.claim_next(namespace, 4)
     assert following.domid == 5
-    place.close()
+    domain_dir.close()
     again = DomainDir.claim_next(namespace, 4)
     assert again.domid == 4
     again.close()
     following.close()
 
 
-def test_a_taken_or_senseless_address_is_told() -> None:
-    with bind("127.0.0.1:0") as udp, pytest.raises(HypervisorError, match="cannot be taken"):
+def test_bind_reports_used_or_invalid_address() -> None:
+    with bind("127.0.0.1:0") as udp, pytest.raises(HypervisorError, match="Cannot bind"):
         bind(f"127.0.0.1:{udp.getsockname()[1]}")
     for address in ("", "nowhere", "127.0.0.1:x", "127.0.0.1:65536"):
         with pytest.raises(HypervisorError, match="HOST:PORT"):

@@ -1,14 +1,14 @@
-"""The kv client and its checker, with a store that can be made to misbehave instead of a guest."""
+"""The kv client and its checker, against scripted replies."""
 
 from __future__ import annotations
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import Answer, Checker, KvClient, SilenceError
+from checkpointd.hypervisor.embedded.kv import KvChecker, KvClient, KvReply, KvTimeoutError
 
 
 class Network:
-    """Carries requests to `answers`, in turn: a str is the answer, None is silence. Waiting moves the clock."""
+    """Replies to each request with the next of `answers`; None is no reply. Waiting advances the clock."""
 
     def __init__(self, *answers: str | None) -> None:
         self.now = 0.0
@@ -31,21 +31,21 @@ class Network:
         return None
 
     def client(self) -> KvClient:
-        return KvClient(self, "me", retry=0.5, patience=2.0, clock=self.clock)
+        return KvClient(self, "me", retry=0.5, timeout=2.0, clock=self.clock)
 
 
-def test_a_request_and_its_answer() -> None:
+def test_client_formats_requests_and_parses_replies() -> None:
     network = Network("me 1 10 ok 3 some words here", "me 2 11 ok 0 ", "me 3 12 ok", "me 4 13 err no key")
     client = network.client()
-    assert client.set("k", "some words here") == Answer(10, "", 3, "some words here")
-    assert client.get("j") == Answer(11, "", 0, "")
-    assert client.request("ping") == Answer(12, "", 0, "")
-    assert client.get("") == Answer(13, "no key", 0, "")
+    assert client.set("k", "some words here") == KvReply(10, "", 3, "some words here")
+    assert client.get("j") == KvReply(11, "", 0, "")
+    assert client.request("ping") == KvReply(12, "", 0, "")
+    assert client.get("") == KvReply(13, "no key", 0, "")
     assert network.sent[:2] == ["me 1 set k some words here", "me 2 get j"]
     assert client.retries == 0
 
 
-def test_a_request_is_repeated_with_its_number_until_it_is_answered() -> None:
+def test_client_retries_with_same_sequence_number() -> None:
     network = Network(None, None, "me 1 10 ok 1 1")
     client = network.client()
     assert client.incr("n").value == "1"
@@ -54,87 +54,87 @@ def test_a_request_is_repeated_with_its_number_until_it_is_answered() -> None:
     assert network.now == 1.0
 
 
-def test_answers_to_others_and_to_earlier_requests_are_passed_over() -> None:
+def test_client_ignores_foreign_and_stale_replies() -> None:
     network = Network("me 1 10 ok 1 1", "me 1 10 ok 1 1", "you 2 11 ok 2 2", "me 2 12 ok 2 2")
     client = network.client()
     client.incr("n")
     assert client.incr("n").step == 12
 
 
-def test_silence_is_told() -> None:
+def test_client_without_reply_times_out() -> None:
     network = Network()
-    with pytest.raises(SilenceError, match="incr n"):
+    with pytest.raises(KvTimeoutError, match="incr n"):
         network.client().incr("n")
     assert network.now == 2.0
     assert len(network.sent) == 4
 
 
-def checked(*events: tuple[str, str, str, Answer | None]) -> list[str]:
-    checker = Checker()
+def checked(*events: tuple[str, str, str, KvReply | None]) -> list[str]:
+    checker = KvChecker()
     for verb, key, value, answer in events:
         if answer is None:
-            checker.silence(verb, key, value)
+            checker.timed_out(verb, key, value)
         else:
             checker.answer(verb, key, value, answer)
     return checker.violations
 
 
-def test_an_honest_store_is_not_accused() -> None:
+def test_checker_accepts_correct_store() -> None:
     assert not checked(
-        ("set", "k", "a", Answer(1, "", 1, "a")),
-        ("get", "k", "", Answer(2, "", 1, "a")),
-        ("set", "k", "b", None),  # lost on the way there
-        ("get", "k", "", Answer(3, "", 1, "a")),
-        ("set", "k", "c", None),  # its answer lost on the way back
-        ("get", "k", "", Answer(5, "", 2, "c")),
+        ("set", "k", "a", KvReply(1, "", 1, "a")),
+        ("get", "k", "", KvReply(2, "", 1, "a")),
+        ("set", "k", "b", None),  # the request is lost
+        ("get", "k", "", KvReply(3, "", 1, "a")),
+        ("set", "k", "c", None),  # the reply is lost
+        ("get", "k", "", KvReply(5, "", 2, "c")),
         ("incr", "n", "", None),
         ("incr", "n", "", None),
-        ("incr", "n", "", Answer(7, "", 2, "2")),  # one of the two was executed
-        ("set", "k", "d", Answer(8, "full", 0, "")),
+        ("incr", "n", "", KvReply(7, "", 2, "2")),  # one of the two was executed
+        ("set", "k", "d", KvReply(8, "full", 0, "")),
     )
 
 
 @pytest.mark.parametrize(
     ("what", "answer", "verb", "value"),
     [
-        ("vanished", Answer(9, "", 1, "a"), "get", ""),
-        ("vanished", Answer(9, "", 2, "c"), "set", "c"),
-        ("twice", Answer(9, "", 4, "c"), "set", "c"),
-        ("twice", Answer(9, "", 3, "b"), "get", ""),
-        ("not what was written", Answer(9, "", 2, "x"), "get", ""),
-        ("not what was written", Answer(9, "", 3, "x"), "set", "c"),
-        ("back from step 5 to 4", Answer(4, "", 2, "b"), "get", ""),
-        ("back from step 5 to 5", Answer(5, "", 2, "b"), "get", ""),
+        ("vanished", KvReply(9, "", 1, "a"), "get", ""),
+        ("vanished", KvReply(9, "", 2, "c"), "set", "c"),
+        ("twice", KvReply(9, "", 4, "c"), "set", "c"),
+        ("twice", KvReply(9, "", 3, "b"), "get", ""),
+        ("not what was written", KvReply(9, "", 2, "x"), "get", ""),
+        ("not what was written", KvReply(9, "", 3, "x"), "set", "c"),
+        ("back from step 5 to 4", KvReply(4, "", 2, "b"), "get", ""),
+        ("back from step 5 to 5", KvReply(5, "", 2, "b"), "get", ""),
     ],
 )
-def test_each_violation_is_found(what: str, answer: Answer, verb: str, value: str) -> None:
-    before = (("set", "k", "a", Answer(1, "", 1, "a")), ("set", "k", "b", Answer(5, "", 2, "b")))
+def test_checker_detects_each_violation(what: str, answer: KvReply, verb: str, value: str) -> None:
+    before = (("set", "k", "a", KvReply(1, "", 1, "a")), ("set", "k", "b", KvReply(5, "", 2, "b")))
     (violation,) = checked(*before, (verb, "k", value, answer))
     assert what in violation
 
 
-def test_a_counter_that_went_back_is_found() -> None:
+def test_checker_detects_decreasing_counter() -> None:
     (violation,) = checked(
-        ("incr", "n", "", Answer(1, "", 1, "1")),
-        ("incr", "n", "", Answer(2, "", 2, "2")),
-        ("incr", "n", "", Answer(3, "", 3, "2")),
+        ("incr", "n", "", KvReply(1, "", 1, "1")),
+        ("incr", "n", "", KvReply(2, "", 2, "2")),
+        ("incr", "n", "", KvReply(3, "", 3, "2")),
     )
     assert "not what was written" in violation
 
 
 SAVED = (
-    ("set", "k", "a", Answer(1, "", 1, "a")),
-    ("save", "k", "", Answer(2, "", 1, "a")),
-    ("set", "k", "b", Answer(3, "", 2, "b")),
+    ("set", "k", "a", KvReply(1, "", 1, "a")),
+    ("save", "k", "", KvReply(2, "", 1, "a")),
+    ("set", "k", "b", KvReply(3, "", 2, "b")),
 )
 
 
-def booted(*events: tuple[str, str, str, Answer | None], found: Answer) -> list[str]:
-    """The violations that a client sees whose guest boots after these events, and answers a request for k."""
-    checker = Checker(disk=True)
+def booted(*events: tuple[str, str, str, KvReply | None], found: KvReply) -> list[str]:
+    """Return the violations if the guest boots after these events, and then replies `found` to a request for k."""
+    checker = KvChecker(disk=True)
     for verb, key, value, answer in events:
         if answer is None:
-            checker.silence(verb, key, value)
+            checker.timed_out(verb, key, value)
         else:
             checker.answer(verb, key, value, answer)
     assert not checker.violations
@@ -146,16 +146,16 @@ def booted(*events: tuple[str, str, str, Answer | None], found: Answer) -> list[
 @pytest.mark.parametrize(
     ("events", "found"),
     [
-        (SAVED[:1], Answer(1, "", 0, "")),
-        (SAVED, Answer(1, "", 1, "a")),
-        (SAVED, Answer(1, "", 2, "b")),  # saved with a neighbour
-        ((*SAVED, ("save", "k", "", None)), Answer(1, "", 2, "b")),
-        ((*SAVED, ("set", "k", "c", None), ("save", "k", "", None)), Answer(1, "", 3, "c")),
-        ((*SAVED, ("save", "k", "", Answer(4, "", 2, "b"))), Answer(1, "", 2, "b")),
+        (SAVED[:1], KvReply(1, "", 0, "")),
+        (SAVED, KvReply(1, "", 1, "a")),
+        (SAVED, KvReply(1, "", 2, "b")),  # saved with a neighbour
+        ((*SAVED, ("save", "k", "", None)), KvReply(1, "", 2, "b")),
+        ((*SAVED, ("set", "k", "c", None), ("save", "k", "", None)), KvReply(1, "", 3, "c")),
+        ((*SAVED, ("save", "k", "", KvReply(4, "", 2, "b"))), KvReply(1, "", 2, "b")),
     ],
 )
-def test_a_boot_may_lose_what_was_not_saved(
-    events: tuple[tuple[str, str, str, Answer | None], ...], found: Answer
+def test_checker_allows_boot_to_lose_unsaved_writes(
+    events: tuple[tuple[str, str, str, KvReply | None], ...], found: KvReply
 ) -> None:
     assert not booted(*events, found=found)
 
@@ -163,25 +163,25 @@ def test_a_boot_may_lose_what_was_not_saved(
 @pytest.mark.parametrize(
     ("what", "events", "found"),
     [
-        ("vanished", SAVED, Answer(1, "", 0, "")),
-        ("vanished", (*SAVED, ("save", "k", "", Answer(4, "", 2, "b"))), Answer(1, "", 1, "a")),
-        ("not what was written", SAVED, Answer(1, "", 1, "b")),
-        ("not what was written", SAVED, Answer(1, "", 2, "c")),
-        ("twice", (*SAVED, ("save", "k", "", None)), Answer(1, "", 3, "c")),
+        ("vanished", SAVED, KvReply(1, "", 0, "")),
+        ("vanished", (*SAVED, ("save", "k", "", KvReply(4, "", 2, "b"))), KvReply(1, "", 1, "a")),
+        ("not what was written", SAVED, KvReply(1, "", 1, "b")),
+        ("not what was written", SAVED, KvReply(1, "", 2, "c")),
+        ("twice", (*SAVED, ("save", "k", "", None)), KvReply(1, "", 3, "c")),
     ],
 )
-def test_a_boot_that_loses_what_was_saved_is_found(
-    what: str, events: tuple[tuple[str, str, str, Answer | None], ...], found: Answer
+def test_checker_detects_boot_that_loses_saved_write(
+    what: str, events: tuple[tuple[str, str, str, KvReply | None], ...], found: KvReply
 ) -> None:
     (violation,) = booted(*events, found=found)
     assert what in violation
 
 
-def test_what_is_found_after_a_boot_counts_from_then_on() -> None:
-    checker = Checker(disk=True)
-    checker.answer("set", "k", "a", Answer(1, "", 1, "a"))
+def test_checker_uses_value_after_boot_as_baseline() -> None:
+    checker = KvChecker(disk=True)
+    checker.answer("set", "k", "a", KvReply(1, "", 1, "a"))
     checker.booted()
-    checker.answer("get", "k", "", Answer(1, "", 1, "a"))
-    checker.answer("get", "k", "", Answer(2, "", 0, ""))
+    checker.answer("get", "k", "", KvReply(1, "", 1, "a"))
+    checker.answer("get", "k", "", KvReply(2, "", 0, ""))
     (violation,) = checker.violations
     assert "vanished" in violation

@@ -41,7 +41,7 @@ def test_vifs_among_matches_both_names_and_emulated_nics() -> None:
 def net() -> Iterator[Network]:
     """A guest, its host and a client."""
     with network() as made:
-        made.guest.silence()  # the tests count its frames
+        made.guest.disable_ipv6()  # the tests count its frames
         yield made
 
 

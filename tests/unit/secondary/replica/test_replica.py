@@ -375,7 +375,7 @@ def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
     hypervisor = Built()
     restorer = EmbeddedRestorer(hypervisor)  # type: ignore[arg-type]  # what it uses is there
     info = DomainInfo("", 1, "", NR_PFNS, NR_PFNS, "embedded", HostIdentity("", 0, 0))
-    with pytest.raises(StateError, match="not one whole epoch"):
+    with pytest.raises(StateError, match="not a complete epoch"):
         restorer.start(info, replica, paused=False)
     part = load(1, data={0: page(1), 65: page(2)})
     replica.admit(part)
@@ -384,7 +384,7 @@ def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
         replica.commit(part, KEY)
     failpoints.arm("")
     assert replica.state is ReplicaState.TORN
-    with pytest.raises(StateError, match="not one whole epoch"):
+    with pytest.raises(StateError, match="not a complete epoch"):
         restorer.start(info, replica, paused=False)
     replica.commit(part, KEY)
     restorer.prepare(info, replica)

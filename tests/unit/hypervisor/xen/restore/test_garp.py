@@ -13,6 +13,7 @@ from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.net import garp as announce
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import INFO, UUID, Guest, failover_log_in, fenced, runs
 from tests.support.processes import until
@@ -59,9 +60,9 @@ def test_repeat_port_blocked_by_stp_continues_until_it_forwards() -> None:
     time = Time()
     sent: list[float] = []
 
-    def send(cards: Mapping[str, str]) -> Mapping[str, str]:
+    def send(cards: Mapping[str, str]) -> Mapping[str, Problem]:
         sent.append(time.now)
-        return dict.fromkeys(cards, "not forwarding") if time.now < 31 else {}
+        return dict.fromkeys(cards, Problem("port-not-forwarding", "not forwarding")) if time.now < 31 else {}
 
     garp.repeat(lambda: CARDS, send, time.clock, time.sleep)
     assert [round(moment) for moment in sent if moment >= 31] == [32, 33, 34]
@@ -69,7 +70,12 @@ def test_repeat_port_blocked_by_stp_continues_until_it_forwards() -> None:
 
 def test_repeat_port_that_never_forwards_ends_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     time = Time()
-    garp.repeat(lambda: CARDS, lambda cards: dict.fromkeys(cards, "not forwarding"), time.clock, time.sleep)
+    garp.repeat(
+        lambda: CARDS,
+        lambda cards: dict.fromkeys(cards, Problem("port-not-forwarding", "not forwarding")),
+        time.clock,
+        time.sleep,
+    )
     assert 60 < time.now <= garp.MAX_DURATION
     assert "Could not announce vif3.0" in caplog.text
 
