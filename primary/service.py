@@ -127,7 +127,7 @@ class PrimaryService:
         self._peer = SecondaryPeer(
             domain,
             term,
-            part_bytes(arena_pages, disks.recorder.ring_bytes if disks else 0),
+            part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0),
             watch=watch,
             introduce=introduce,
             stats=self._stats,

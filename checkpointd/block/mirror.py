@@ -77,7 +77,7 @@ class MirroredDisks:
                 self._client = stack.enter_context(WriteLogClient(self._server, info.disks))
                 devices = self._nbd_devices()
                 self._disks = [
-                    _Disk(self.recorder, number, info.uuid, disk, size, devices[disk])
+                    _Disk(self.write_log, number, info.uuid, disk, size, devices[disk])
                     for number, (disk, size) in enumerate(info.disks.items())
                 ]
                 self.trackers: dict[int, Tracker] = {}
@@ -97,7 +97,7 @@ class MirroredDisks:
         self._thread.start()
 
     @property
-    def recorder(self) -> WriteLog:
+    def write_log(self) -> WriteLog:
         return self._client.write_log
 
     def watch(self) -> None:
@@ -193,14 +193,14 @@ class MirroredDisks:
         while not self._stopping:
             with self._lock:
                 self._poll()
-            poll.poll(1000 * (COPY_POLL_INTERVAL if self.recorder.copy_left else POLL_INTERVAL))
+            poll.poll(1000 * (COPY_POLL_INTERVAL if self.write_log.copy_left else POLL_INTERVAL))
             self._wake.clear()
             self._events.clear()
 
     def _poll(self) -> None:
         if not self._orphaned and self._client.is_orphaned():
             self._orphaned = True
-            self.recorder.mark_lost()
+            self.write_log.mark_lost()
             self._on_problem(WRITE_LOG_DELETED)
         detached = False
         for number, disk in enumerate(self._disks):
@@ -220,9 +220,9 @@ class MirroredDisks:
         """Store the position and the remaining bytes of the copy in the write log."""
         for number, disk in enumerate(self._disks):
             if disk.left:
-                self.recorder.set_copy_position(number, disk.first_left)
+                self.write_log.set_copy_position(number, disk.first_left)
                 break
-        self.recorder.copy_left = sum(disk.left for disk in self._disks)
+        self.write_log.copy_left = sum(disk.left for disk in self._disks)
 
 
 class _Disk:

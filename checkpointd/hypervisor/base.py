@@ -106,7 +106,7 @@ class Disks(Protocol):
     """
 
     @property
-    def recorder(self) -> WriteLog: ...
+    def write_log(self) -> WriteLog: ...
 
     @property
     def trackers(self) -> Mapping[int, Tracker]:

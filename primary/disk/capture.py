@@ -47,7 +47,7 @@ class DiskCapture:
         """`run`: see ChangeTracking. `resync_rate`: see ResyncRateLimit."""
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
-        self._write_log = disks.recorder
+        self._write_log = disks.write_log
         self._rate = ResyncRateLimit(resync_rate)
         self._session = b""  # the secondary's identifier for this session; b"": none
         self._consistent = False  # the secondary's volumes were consistent when the session began

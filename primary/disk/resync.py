@@ -47,7 +47,7 @@ class DiskResync:
         self._disks = disks
         self._dirty = dirty
         self._session = b""  # see reset()
-        self._write_log = disks.recorder
+        self._write_log = disks.write_log
         self._comparer = comparer
         # The state of each region of each disk.
         self._regions = [bytearray(self._write_log.regions(disk)) for disk in range(self._write_log.disks)]

@@ -52,7 +52,7 @@ def test_resync_by_a_new_primary_sends_only_changed_regions(pair: Pair, store: G
     first = protected(pair.engine(store, standby))
     assert first.gate.disk_bytes > SIZE // 2
     assert_consistent(standby, store)
-    until(lambda: first.domain.disks and first.domain.disks.recorder.synced, "the synced epoch")
+    until(lambda: first.domain.disks and first.domain.disks.write_log.synced, "the synced epoch")
     first.stop()
     client = store.client("later")
     client.set("1", "second")
@@ -65,7 +65,7 @@ def test_resync_by_a_new_primary_sends_only_changed_regions(pair: Pair, store: G
 def test_resync_to_a_restarted_secondary_sends_only_changed_regions(pair: Pair, store: Guest) -> None:
     standby = pair.standby()
     engine = protected(pair.engine(store, standby))
-    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "the synced epoch")
+    until(lambda: engine.domain.disks and engine.domain.disks.write_log.synced, "the synced epoch")
     before = engine.gate.disk_bytes
     standby.stop_without_waiting()
     standby.stop()
@@ -97,7 +97,7 @@ def test_resync_without_a_known_epoch_sends_only_differing_regions(pair: Pair, s
 def test_resync_onto_a_replaced_volume_restores_consistency(pair: Pair, store: Guest) -> None:
     standby = pair.standby()
     engine = protected(pair.engine(store, standby))
-    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "the synced epoch")
+    until(lambda: engine.domain.disks and engine.domain.disks.write_log.synced, "the synced epoch")
     engine.stop()
     volume = standby.volume(store)
     standby.stop()
@@ -144,7 +144,7 @@ def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:
     """The link stalls for longer than a write may wait. The guest keeps writing, and is protected again afterwards."""
     guest, standby, engine = pair.protected(WIDE, disk=SIZE)
     assert engine.domain.disks is not None
-    recorder = engine.domain.disks.recorder
+    recorder = engine.domain.disks.write_log
     engine.gate.hold(lambda header: True)
     until(lambda: recorder.lost, "the write log's overflow")
     step = guest.step

@@ -57,7 +57,7 @@ def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: b
     guest, standby, engine = pair.protected(LOAD, disk=SIZE, tap=lambda table: table.replace("suspend", suspend))
     assert standby.replica(guest).equal
     assert engine.domain.disks is not None
-    recorder = engine.domain.disks.recorder
+    recorder = engine.domain.disks.write_log
     if planted:
         take = recorder.take
         recorder.take = lambda closed: take(min(closed, early[-1]))  # type: ignore[method-assign]  # the plant
@@ -160,7 +160,7 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
         return (disks.status() or {}).get("state") != "consistent"
 
     assert engine.domain.disks is not None
-    recorder = engine.domain.disks.recorder
+    recorder = engine.domain.disks.write_log
     engine.gate.hold(lambda header: True)
     until(lambda: recorder.lost, "the write log's overflow")
     engine.gate.hold(lambda header: in_resync())

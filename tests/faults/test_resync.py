@@ -46,7 +46,7 @@ def change(guest: Guest, regions: range) -> None:
     """Fill regions of an idle guest's disk with new data, and record that as the guest's writes would."""
     with closing(EmbeddedHypervisor("primary", guest.run_dir).attach(guest.info.domid)) as domain:
         assert domain.disks is not None
-        domain.disks.recorder.mark(0, regions)
+        domain.disks.write_log.mark(0, regions)
     with disk_of(guest).open("r+b") as disk:
         for region in regions:
             os.pwrite(disk.fileno(), Random(region + len(regions)).randbytes(MIB), region * MIB)
@@ -57,7 +57,7 @@ def outdated_standby(pair: Pair, guest: Guest, **options: Any) -> Standby:
     standby = pair.standby(**OPTIONS)
     engine = pair.engine(guest, standby)
     engine.wait("protected")
-    until(lambda: engine.domain.disks and engine.domain.disks.recorder.synced, "the synced epoch")
+    until(lambda: engine.domain.disks and engine.domain.disks.write_log.synced, "the synced epoch")
     engine.stop()
     standby.stop()
     change(guest, range(REGIONS - 1))

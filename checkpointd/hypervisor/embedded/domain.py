@@ -78,7 +78,7 @@ class EmbeddedDisks:
             os.close(memory)
 
     @property
-    def recorder(self) -> WriteLog:
+    def write_log(self) -> WriteLog:
         return self._recorder
 
     def watch(self) -> None:

@@ -17,7 +17,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, Unsa
 from checkpointd.hypervisor.xen.devices import device_changes, devices_of, require_supported, unbufferable
 from checkpointd.hypervisor.xen.eligibility import SMALLER_P2M
 from checkpointd.hypervisor.xen.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
-from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.hypervisor.xen.toolstack import migration_detect
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
@@ -80,7 +80,7 @@ class XenDomain:
         info: DomainInfo,
         libs: Any,
         run_dir: Path,
-        lock: states.DomainLock,
+        lock: engine_state.DomainLock,
         allow: UnsafeOptions,
         *,
         output_limit: int | None = None,
@@ -106,18 +106,18 @@ class XenDomain:
         self._closed = False
         self._late = late
         self._domain: Any = None  # struct xen_domain *, None once closed
-        self._asked: states.SuspendMarker | None = None
+        self._asked: engine_state.SuspendMarker | None = None
         self._asked_ns: Any = None  # the memory of _asked, which the C code writes
-        self._state = states.EngineState(info.uuid, info.domid, identify())
-        self._state_lock = threading.Lock()  # the watcher's thread writes the state, too
-        self._watcher = SupervisorHandle(
+        self._state = engine_state.EngineState(info.uuid, info.domid, identify())
+        self._state_lock = threading.Lock()  # the supervisor handle's thread also writes the state
+        self._supervisor = SupervisorHandle(
             info.domid,
             info.uuid,
             run_dir,
             lock,
             disks=output_limit is not None and bool(info.disks),
             untested=allow.untested,
-            on_start=self._watched_by,
+            on_start=self._record_supervisor,
         )
         self._store = Xenstore(libs)
         self._event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # signals a change of ended() or `problem`
@@ -156,12 +156,12 @@ class XenDomain:
             )
         self._refuse_unsavable()
         self._write_state()
-        self._asked = states.SuspendMarker(self._run_dir, domid, self._late)
+        self._asked = engine_state.SuspendMarker(self._run_dir, domid, self._late)
         self._asked_ns = ffi.from_buffer(self._asked.memory)
         lib.xen_domain_set_marker(self._domain, ffi.cast("uint64_t *", self._asked_ns))
         if self._late:  # the guest may have just suspended, and the first checkpoint is not due yet
             check(lib.xen_resume_own(self._domain), f"Cannot resume domain {domid}")
-        self._watcher.start()
+        self._supervisor.start()
         server = ffi.new("uint16_t *")
         ignore = any(rule.point == IGNORE_P2M_CHANGES for rule in failpoints.armed())
         check(lib.xen_p2m_init(self._domain, ignore, server), f"Cannot create an ioreq server for domain {domid}")
@@ -170,7 +170,7 @@ class XenDomain:
         if self._output_limit is not None:
             self._buffer_output(self._output_limit, unbufferable(self._devices, self._obstacles or {}))
             if self._info.disks:
-                self._disks = MirroredDisks(self._info, self._run_dir, self._fail, self._watcher.restart)
+                self._disks = MirroredDisks(self._info, self._run_dir, self._fail, self._supervisor.restart)
         self._monitor.start()
 
     def _refuse_unsavable(self) -> None:
@@ -203,13 +203,13 @@ class XenDomain:
             log.info("--unsafe-output is not needed: all output of domain %d can be buffered.", self._info.domid)
         self._network = GuestNetwork(self._info, self._run_dir, limit, self._devices, unbuffered)
 
-    def _watched_by(self, pid: int) -> None:
+    def _record_supervisor(self, pid: int) -> None:
         self._write_state(supervisor_pid=pid, supervisor_started=start_time(pid))
 
     def _write_state(self, **changes: Any) -> None:
         with self._state_lock:
             self._state = replace(self._state, **changes)
-            states.store(self._run_dir, self._state)
+            engine_state.store(self._run_dir, self._state)
 
     # ------------------------------------------------------------ Domain interface
 
@@ -237,7 +237,7 @@ class XenDomain:
 
     @property
     def supervisor(self) -> SupervisorHandle:
-        return self._watcher
+        return self._supervisor
 
     def configuration(self) -> SavedConfig:
         """Return the guest's libxl configuration, with a memory target that covers all of its pages."""
@@ -324,11 +324,11 @@ class XenDomain:
         for what in left:
             log.error("Detaching from domain %d: cannot %s", self._info.domid, what)
         if not left:
-            # First: a watcher that is just being replaced would write its pid to the state, which is removed next.
-            self._watcher.stop_heartbeats()
+            # Stop first: restarting the supervisor would rewrite the state file, which is removed next.
+            self._supervisor.stop_heartbeats()
             if self._asked is not None:  # else the state is a dead engine's, and the next engine has to know of it
-                states.remove(self._run_dir, self._info.domid)
-            self._watcher.detach()
+                engine_state.remove(self._run_dir, self._info.domid)
+            self._supervisor.detach()
         lib.xen_domain_free(domain if domain is not None else ffi.NULL)
         if self._asked is not None:
             ffi.release(self._asked_ns)

@@ -214,8 +214,8 @@ def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
         rule(
             build.kind == "pv",
             "pv-guest",
-            "PV guests are not supported: their page tables contain machine addresses, and current Xen releases have "
-            "no dirty log for them.",
+            "PV guests are not supported: their page tables contain machine addresses, and a Xen without shadow paging "
+            "has no dirty log for them.",
             'Set type="pvh" in the guest\'s configuration, and restart the guest. For kernels other than Linux 4.20 or '
             "later, also set pvshim=1 and add about 32 MiB of memory.",
         ),

@@ -10,12 +10,10 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.xen import eligibility, inspection, versions
-from checkpointd.hypervisor.xen.disks import config as specs
+from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
-from checkpointd.hypervisor.xen.recovery import cleanup as releases
-from checkpointd.hypervisor.xen.recovery import engine_state as states
-from checkpointd.hypervisor.xen.recovery import unplug
+from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
@@ -61,7 +59,7 @@ class XenHypervisor:
         return OwnershipStore(state_dir)
 
     def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
-        paths = specs.paths_of(str(info.config["xl"])) if info.disks else {}
+        paths = disk_config.paths_of(str(info.config["xl"])) if info.disks else {}
         return {disk: paths[disk] for disk in info.disks if disk in paths}
 
     def domains(self) -> list[DomainInfo]:
@@ -101,9 +99,9 @@ class XenHypervisor:
     def attach(self, domid: int, *, output_limit: int | None = None) -> XenDomain:
         if domid == 0:
             raise HypervisorError("Cannot protect dom0. Specify a guest domain.")
-        lock = states.DomainLock(self._run_dir, domid)
+        lock = engine_state.DomainLock(self._run_dir, domid)
         try:
-            late = self._release(domid)
+            late = self._clean_up(domid)
             info = self.find(domid=domid)
             if info.name.endswith(migration_detect.INCOMING):  # the guest itself still runs on another host
                 raise HypervisorError(
@@ -149,8 +147,8 @@ class XenHypervisor:
         permissions.require_allowed(config, self._allow.settings, info.disks)
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
-        theirs = specs.parse(str(info.config.get(VOLUMES, "{}")))
-        return specs.find_replica_volumes(str(info.config["xl"]), theirs) if theirs else {}
+        theirs = disk_config.parse(str(info.config.get(VOLUMES, "{}")))
+        return disk_config.find_replica_volumes(str(info.config["xl"]), theirs) if theirs else {}
 
     def check_can_announce(self, config: str) -> Problem | None:
         if requirements.has_network(config) and (problem := check_host()):
@@ -208,27 +206,27 @@ class XenHypervisor:
     @staticmethod
     def _with_config(info: DomainInfo, known: xl.XlConfig) -> DomainInfo:
         config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages}
-        volumes = specs.measure_all(known.text)
+        volumes = disk_config.measure_all(known.text)
         if volumes:
-            config[VOLUMES] = specs.render(volumes)
+            config[VOLUMES] = disk_config.render(volumes)
         return replace(info, config=config, disks={disk: volume.size for disk, volume in volumes.items()})
 
-    def _release(self, domid: int) -> float:
+    def _clean_up(self, domid: int) -> float:
         """Clean up after an earlier engine, which must be dead because this process holds the domain's lock.
 
         Returns the seconds during which the guest may still act on that engine's suspend request. Waits for the suspend
         for at most LATE_SUSPEND, and not at all if the dead engine's supervisor is still running.
         """
-        left = states.load(self._run_dir, domid)
+        left = engine_state.load(self._run_dir, domid)
         if left is None:
             return 0.0
-        ops = releases.XenDomainOps(untested=self._allow.untested)
+        ops = cleanup.XenDomainOps(untested=self._allow.untested)
         try:
-            late = releases.clean_up(self._run_dir, left, ops).late
-            wait = 0.0 if left.supervisor_running else min(late, releases.LATE_SUSPEND)
-            came = releases.await_late_suspend(lambda: releases.resume_late_suspend(left, ops), wait)
+            late = cleanup.clean_up(self._run_dir, left, ops).late
+            wait = 0.0 if left.supervisor_running else min(late, cleanup.LATE_SUSPEND)
+            came = cleanup.await_late_suspend(lambda: cleanup.resume_late_suspend(left, ops), wait)
             if came:
-                states.remove(self._run_dir, domid)
+                engine_state.remove(self._run_dir, domid)
             return 0.0 if came else late
         finally:
             ops.close()

@@ -37,7 +37,7 @@ def disks_of(domain: Domain) -> Disks:
 def epoch(table: Table, disks: Disks) -> tuple[int, int]:
     """End an epoch as a checkpoint does. Returns its number in the write log, and the guest's step."""
     assert table.suspend() == 0
-    closed = disks.recorder.close_epoch()
+    closed = disks.write_log.close_epoch()
     step = GuestContext.parse(table.context()).step
     assert table.resume() == 0
     return closed, step
@@ -45,15 +45,15 @@ def epoch(table: Table, disks: Disks) -> tuple[int, int]:
 
 def copy(table: Table, disks: Disks, shadow: ShadowDisk, since: int = 0) -> tuple[int, int]:
     """Copy the disk while the guest writes. Returns the bytes logged meanwhile, and the last epoch."""
-    disks.recorder.start()
+    disks.write_log.start()
     disks.watch()
-    disks.copy(0, disks.recorder.written_after(0, since))
+    disks.copy(0, disks.write_log.written_after(0, since))
     recorded, deadline = 0, time.monotonic() + PATIENCE
-    while disks.recorder.copy_left:
-        assert time.monotonic() < deadline, f"{disks.recorder.copy_left} bytes are still not copied"
-        recorded += shadow.take(disks.recorder, disks.recorder.close_epoch())
+    while disks.write_log.copy_left:
+        assert time.monotonic() < deadline, f"{disks.write_log.copy_left} bytes are still not copied"
+        recorded += shadow.take(disks.write_log, disks.write_log.close_epoch())
     closed, _ = epoch(table, disks)
-    return recorded + shadow.take(disks.recorder, closed), closed
+    return recorded + shadow.take(disks.write_log, closed), closed
 
 
 def assert_equal(backend: EmbeddedRig, info: DomainInfo, step: int, volume: Path) -> None:
@@ -74,7 +74,7 @@ def test_epoch_contains_exactly_the_completed_writes(backend: EmbeddedRig, tmp_p
         wait_step(info, toolstack.query(info).step + 50)
         closed, step = epoch(table, disks)
         wait_step(info, step + 50)  # these writes belong to the next epoch
-        assert shadow.take(disks.recorder, closed) < SIZE // 4
+        assert shadow.take(disks.write_log, closed) < SIZE // 4
         assert_equal(backend, info, step, shadow.path)
 
 
@@ -97,17 +97,17 @@ def test_copy_pauses_at_requested_position(backend: EmbeddedRig, tmp_path: Path)
     info = backend.guest(disk=SIZE)
     domain, table = backend.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
-    disks.recorder.start()
-    disks.recorder.pause_copy_at(SIZE // 2)
+    disks.write_log.start()
+    disks.write_log.pause_copy_at(SIZE // 2)
     disks.watch()
-    disks.copy(0, range(disks.recorder.regions(0)))
+    disks.copy(0, range(disks.write_log.regions(0)))
     deadline = time.monotonic() + PATIENCE
-    while disks.recorder.copy_left > SIZE // 2:
+    while disks.write_log.copy_left > SIZE // 2:
         assert time.monotonic() < deadline
-        shadow.take(disks.recorder, disks.recorder.close_epoch())
+        shadow.take(disks.write_log, disks.write_log.close_epoch())
     time.sleep(0.05)  # an unpaused copy would advance within 1 ms
-    assert disks.recorder.copy_left == SIZE // 2
-    disks.recorder.pause_copy_at(0)
+    assert disks.write_log.copy_left == SIZE // 2
+    disks.write_log.pause_copy_at(0)
     copy(table, disks, shadow)
     assert shadow.path.read_bytes() == backend.hypervisor.volumes(info)["disk"].read_bytes()
 
@@ -117,9 +117,9 @@ import sys
 from pathlib import Path
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 disks = EmbeddedHypervisor("primary", Path(sys.argv[1])).attach(int(sys.argv[2])).disks
-disks.recorder.start()
+disks.write_log.start()
 disks.watch()
-disks.copy(0, disks.recorder.written_after(0, 0))
+disks.copy(0, disks.write_log.written_after(0, 0))
 print("ready", flush=True)
 sys.stdin.read()
 """
@@ -132,10 +132,10 @@ def test_engine_death_stops_logging_but_not_guest_writes(backend: EmbeddedRig, t
     wait_step(info, toolstack.query(info).step + 1000)
     domain, table = backend.attach(info)
     disks, shadow = disks_of(domain), ShadowDisk(tmp_path / "shadow", SIZE)
-    assert (disks.recorder.lost, disks.recorder.copy_left) == (False, 0)
+    assert (disks.write_log.lost, disks.write_log.copy_left) == (False, 0)
     copy(table, disks, shadow)
     closed, step = epoch(table, disks)
-    shadow.take(disks.recorder, closed)
+    shadow.take(disks.write_log, closed)
     assert_equal(backend, info, step, shadow.path)
 
 
@@ -146,18 +146,18 @@ def test_half_full_log_signals_and_overflow_does_not_block_guest(backend: Embedd
     copy(table, disks, shadow)
     if select.select([disks], [], [], 0)[0]:
         os.eventfd_read(disks.fileno())  # the copy has filled it, too
-    shadow.take(disks.recorder, epoch(table, disks)[0])  # the signal fires once per epoch
+    shadow.take(disks.write_log, epoch(table, disks)[0])  # the signal fires once per epoch
     assert select.select([disks], [], [], PATIENCE)[0]
-    assert not disks.recorder.lost
+    assert not disks.write_log.lost
     os.eventfd_read(disks.fileno())
     deadline = time.monotonic() + PATIENCE
-    while not disks.recorder.lost:
+    while not disks.write_log.lost:
         assert time.monotonic() < deadline
         time.sleep(0.01)
     with pytest.raises(WriteLogOverflowError):
-        disks.recorder.take(disks.recorder.close_epoch())
+        disks.write_log.take(disks.write_log.close_epoch())
     wait_step(info, toolstack.query(info).step + 1000)
     copy(table, disks, shadow)
     closed, step = epoch(table, disks)
-    shadow.take(disks.recorder, closed)
+    shadow.take(disks.write_log, closed)
     assert_equal(backend, info, step, shadow.path)

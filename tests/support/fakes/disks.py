@@ -59,7 +59,7 @@ class FakeDisks:
         self._memory, self._wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
         format_memory(self._memory, [len(disk) for disk in self.content], ring_bytes)
         self._writer = Writer(self._memory, self._wanted)
-        self.recorder = WriteLog(self._memory)
+        self.write_log = WriteLog(self._memory)
         self.trackers: dict[int, Tracker] = {}
         self.late: list[tuple[int, int, bytes]] = []  # writes that are recorded, and still on their way to the disk
         self.regions: list[tuple[int, int]] = []  # disk and region that are still to be copied
@@ -106,13 +106,13 @@ class FakeDisks:
         return self._wanted
 
     def close(self) -> None:
-        self.recorder.close()
+        self.write_log.close()
         os.close(self._memory)
         os.close(self._wanted)
 
     def _tell(self) -> None:
         if self.regions:
-            self.recorder.set_copy_position(*self.regions[0])
+            self.write_log.set_copy_position(*self.regions[0])
         self._writer.state.copy_left = len(self.regions) * REGION_BYTES
 
 

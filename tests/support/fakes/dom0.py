@@ -10,7 +10,7 @@ from checkpointd.hypervisor.base import DomainInfo, UnsafeOptions
 from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.domain import XenDomain
-from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.util.proc import HostIdentity
 from tests.support.fakes.libxen import DOMID, compile_fake_xen
 
@@ -28,30 +28,30 @@ NOTHING = UnsafeOptions(disk=False, output=False, untested=False)
 class FakeSupervisor:
     """A fake supervisor handle that records the calls it receives."""
 
-    def __init__(self, domid: int, uuid: str, run_dir: Path, lock: states.DomainLock, **_: Any) -> None:
+    def __init__(self, domid: int, uuid: str, run_dir: Path, lock: engine_state.DomainLock, **_: Any) -> None:
         self._domid, self._run_dir = domid, run_dir
-        self.rested_with: states.EngineState | None = None  # what was noted of the engine then
-        self.gone = False
-        self.word: object = None  # the final message that was handed over
+        self.state_at_stop: engine_state.EngineState | None = None  # the state file when heartbeats stopped
+        self.detached = False
+        self.final_message: object = None  # the final message that was handed over
 
     def start(self) -> int:
         return 1
 
     def set_peer(self, contact: object) -> None: ...
 
-    def hand_over(self, word: object) -> None:
-        self.word = word
+    def hand_over(self, final_message: object) -> None:
+        self.final_message = final_message
 
     def stop_heartbeats(self) -> None:
-        self.rested_with = states.load(self._run_dir, self._domid)
+        self.state_at_stop = engine_state.load(self._run_dir, self._domid)
 
     def report_failure(self) -> None:
-        self.abandoned = True
+        self.failure_reported = True
 
     def restart(self) -> None: ...
 
     def detach(self) -> None:
-        self.gone = True
+        self.detached = True
 
 
 class Dom0:
@@ -100,7 +100,7 @@ class Attached:
 
     def __init__(self, dom0: Dom0, run_dir: Path, **options: Any) -> None:
         self.dom0, self.run_dir = dom0, run_dir
-        lock = states.DomainLock(run_dir, DOMID)
+        lock = engine_state.DomainLock(run_dir, DOMID)
         try:
             self.domain = XenDomain(
                 options.pop("info", info_of()), dom0.libs, run_dir, lock, options.pop("allow", NOTHING), **options
@@ -120,9 +120,9 @@ class Attached:
         self.domain.close()
 
     @property
-    def watcher(self) -> Any:
-        return self.domain._watcher
+    def supervisor(self) -> Any:
+        return self.domain._supervisor
 
     @property
-    def state(self) -> states.EngineState | None:
-        return states.load(self.run_dir, DOMID)
+    def state(self) -> engine_state.EngineState | None:
+        return engine_state.load(self.run_dir, DOMID)

@@ -52,7 +52,7 @@ def staged_with(
     disks.write(0, 0, b"x" * 4096)
 
     def take(*_: object, **__: object) -> Mock:
-        closed = (disks.recorder.close_epoch(), *output_closed)
+        closed = (disks.write_log.close_epoch(), *output_closed)
         return Mock(
             resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, downtime_ns=0, suspend_pending_ns=0
         )
@@ -75,13 +75,13 @@ def test_checkpoint_includes_disk_writes_with_or_without_output(disks: FakeDisks
 
 def test_checkpoint_with_write_log_overflow_is_undone(disks: FakeDisks) -> None:
     """This would have been the first epoch, so no replica exists, and the output is unplugged."""
-    disks.recorder.start()
+    disks.write_log.start()
     for _ in range(3):
         disks.write(0, 0, b"x" * (1 << 20))
-        disks.recorder.close_epoch()  # otherwise the next write replaces this one
-    assert disks.recorder.lost
+        disks.write_log.close_epoch()  # otherwise the next write replaces this one
+    assert disks.write_log.lost
     calls = Mock()
-    calls.take.return_value = Mock(resume_status=0, status=0, closed=(disks.recorder.close_epoch(), 7), downtime_ns=0)
+    calls.take.return_value = Mock(resume_status=0, status=0, closed=(disks.write_log.close_epoch(), 7), downtime_ns=0)
     checkpointer = Checkpointer(
         Mock(output=calls.output), calls, DiskCapture(disks, 1, Mock(), Mock()), Mock(), Mock(), Mock()
     )

@@ -40,13 +40,13 @@ def copied(domain: Domain, path: Path) -> tuple[Disks, ShadowDisk, int]:
     """Start the write log, and copy the guest's disk. Also returns the last epoch that the copy includes."""
     disks, shadow = domain.disks, ShadowDisk(path, SIZE)
     assert disks is not None
-    disks.recorder.start()
+    disks.write_log.start()
     disks.watch()
-    disks.copy(0, range(disks.recorder.regions(0)))
-    while disks.recorder.copy_left:
-        shadow.take(disks.recorder, disks.recorder.close_epoch())
-    closed = disks.recorder.close_epoch()
-    shadow.take(disks.recorder, closed)
+    disks.copy(0, range(disks.write_log.regions(0)))
+    while disks.write_log.copy_left:
+        shadow.take(disks.write_log, disks.write_log.close_epoch())
+    closed = disks.write_log.close_epoch()
+    shadow.take(disks.write_log, closed)
     return disks, shadow, closed
 
 
@@ -108,8 +108,8 @@ def test_guest_boots_from_disk_of_killed_host(
     assert client_of(again, transports, "d").request("get", "n").value == "2"
     with closing(primary.hypervisor.attach(again.domid)) as domain:
         assert domain.disks is not None
-        assert len(domain.disks.recorder.written_after(0, 1 << 40)) == 0
-        assert len(domain.disks.recorder.written_after(0, 0)) == 8
+        assert len(domain.disks.write_log.written_after(0, 1 << 40)) == 0
+        assert len(domain.disks.write_log.written_after(0, 0)) == 8
 
 
 def test_promoted_guest_reissues_writes_in_flight(primary: Side, secondary: Side, tmp_path: Path) -> None:
@@ -122,9 +122,9 @@ def test_promoted_guest_reissues_writes_in_flight(primary: Side, secondary: Side
         while not in_flight:
             assert time.monotonic() < deadline, "no write is ever in flight"
             image = capture(domain, resume=False)
-            closed = disks.recorder.close_epoch()
+            closed = disks.write_log.close_epoch()
             assert table.resume() == 0
-            shadow.take(disks.recorder, closed)
+            shadow.take(disks.write_log, closed)
             with replay([primary.log(info)], image.step) as memory:
                 in_flight = memory.in_flight()
                 assert memory.diff_disk(shadow.path) == []
@@ -151,7 +151,7 @@ def test_write_log_is_complete_after_poweroff(primary: Side, transports: list[Ud
         client_of(info, transports).request("poweroff")
         assert select.select([domain], [], [], PATIENCE)[0]
         assert domain.ended() is EndReason.POWEROFF
-        shadow.take(disks.recorder, disks.recorder.close_epoch())
+        shadow.take(disks.write_log, disks.write_log.close_epoch())
     assert shadow.path.read_bytes() == primary.hypervisor.volumes(info)["disk"].read_bytes()
 
 

@@ -87,7 +87,7 @@ class Dom0:
     def engine(self) -> Iterator[MirroredDisks]:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": self.tracker().size})
         disks = MirroredDisks(info, self.run_dir, print, self.host.attach().restart)
-        disks.recorder.start()
+        disks.write_log.start()
         disks.watch()
         yield disks
         disks.end()
@@ -141,9 +141,9 @@ def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0:
         write(device, 3)
         assert live(tracker) == [2, 3]
         tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, tracker.log.take_samples([0]))
-        closed = disks.recorder.close_epoch()
+        closed = disks.write_log.close_epoch()
         write(device, 4)
-        assert (live(tracker), disks.recorder.written_after(0, closed)) == ([4], [4])
+        assert (live(tracker), disks.write_log.written_after(0, closed)) == ([4], [4])
     dom0.remove()
     write(dom0.volume, 4)
     assert modified_offline(dom0.state_dir, UUID, "xvda", dom0.volume)

@@ -113,26 +113,26 @@ class Guest:
     def epoch(self) -> int:
         """Ship an epoch to the shadow, and return how many bytes it had."""
         while True:
-            closed = self.disks.recorder.close_epoch()
+            closed = self.disks.write_log.close_epoch()
             try:
-                shipped = self.shadow.take(self.disks.recorder, closed)
+                shipped = self.shadow.take(self.disks.write_log, closed)
                 break
             except WriteLogOverflowError:
                 raise
             except NativeError:  # the server stalls in the middle of a write, because this machine is busy
                 time.sleep(POLL_INTERVAL)
-        if not self.disks.recorder.copy_left:
+        if not self.disks.write_log.copy_left:
             self.has = closed
         return shipped
 
     def copy(self, every: float = 0.0) -> int:
         """Start a session: resync the shadow, and return how many bytes were sent. `every`: seconds between parts."""
-        self.disks.recorder.start()
+        self.disks.write_log.start()
         self.disks.watch()
-        self.disks.copy(0, self.disks.recorder.written_after(0, self.has))
+        self.disks.copy(0, self.disks.write_log.written_after(0, self.has))
         shipped = 0
         deadline = time.monotonic() + 60
-        while self.disks.recorder.copy_left:
+        while self.disks.write_log.copy_left:
             time.sleep(every)
             shipped += self.epoch()
             assert time.monotonic() < deadline
@@ -142,7 +142,7 @@ class Guest:
         """Start a session with a shadow of unknown content. Returns how many bytes were sent."""
         comparison = FakeComparison(self.disks, KEY)
         copy = DiskResync(self.disks, comparison, lambda _: None)
-        self.disks.recorder.start()
+        self.disks.write_log.start()
         copy.start(0)
         shipped = 0
         deadline = time.monotonic() + 60
@@ -193,7 +193,7 @@ def test_disk_under_load_is_synced_and_then_replicated(guest: Guest) -> None:
 
 def test_next_engine_resyncs_only_regions_written_in_between(guest: Guest) -> None:
     guest.copy()
-    guest.disks.recorder.stop()
+    guest.disks.write_log.stop()
     guest.stop_engine()
     with guest.writing("3,7"):
         time.sleep(0.5)
@@ -204,7 +204,7 @@ def test_next_engine_resyncs_only_regions_written_in_between(guest: Guest) -> No
 
 
 def test_copy_pauses_at_the_requested_position(guest: Guest) -> None:
-    recorder = guest.disks.recorder
+    recorder = guest.disks.write_log
     recorder.start()
     recorder.pause_copy_at(SIZE // 2)
     with guest.writing():
@@ -242,7 +242,7 @@ def test_repeated_table_swaps_cause_no_io_error(guest: Guest) -> None:
 
 def test_volume_error_reaches_guest_and_ends_protection(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     guest.copy()
-    until(lambda: dm.mirror(DEVICE) and not guest.disks.recorder.copy_left, "the disk is followed")
+    until(lambda: dm.mirror(DEVICE) and not guest.disks.write_log.copy_left, "the disk is followed")
     monkeypatch.setattr(module, "POLL_INTERVAL", 3600.0)  # the kernel signals the error
     time.sleep(2 * POLL_INTERVAL)
     with guest.writing(fails=True) as writer:
@@ -279,7 +279,7 @@ def test_server_that_cannot_restart_is_detached_and_disk_is_resynced(guest: Gues
     with guest.writing():
         with guest.server_cannot_start():
             guest.host.kill(guest.host.wait_nbd_pid())
-            until(lambda: guest.disks.recorder.lost, "a lost write log")
+            until(lambda: guest.disks.write_log.lost, "a lost write log")
             until(lambda: dm.kind(DEVICE) == "linear", "a detached mirror")
             time.sleep(0.3)  # unrecorded writes
         guest.wait_for_new_supervisor()
@@ -327,7 +327,7 @@ def test_next_engine_protects_the_current_set_of_disks(guest: Guest) -> None:
         guest.stop_engine()
         dm.create_linear(second, guest.below)
         both = guest.attach(replace(INFO, disks={"xvda": SIZE, "xvdb": SIZE}))
-        both.recorder.start()
+        both.write_log.start()
         both.watch()
         assert dm.kind(second) == dm.kind(DEVICE) == "mirror"
         both.close()
@@ -376,7 +376,7 @@ def test_stopped_supervisor_with_failed_server_is_replaced_by_engine(guest: Gues
     with guest.writing():
         os.kill(guest.host.supervisors[0], signal.SIGSTOP)
         os.kill(server, number)
-        until(lambda: guest.disks.recorder.lost, "a lost write log")
+        until(lambda: guest.disks.write_log.lost, "a lost write log")
         guest.wait_for_new_supervisor()
         guest.copy()
     guest.require_equal()
@@ -387,7 +387,7 @@ def test_unread_write_log_does_not_delay_stopping_the_guest(guest: Guest, monkey
     wait long for the secondary, which in turn waits for the next epoch.
     """
     guest.use_ring(2 << 20, monkeypatch)
-    recorder = guest.disks.recorder
+    recorder = guest.disks.write_log
     guest.copy()
     with guest.writing("all", "sync") as writer:
         until(lambda: select.select([guest.disks], [], [], 0)[0], "a half-full write log")

@@ -90,7 +90,7 @@ class Host:
         with closing(MirroredDisks(info, self.run_dir, print, self.primary.attach().restart)) as disks:
             shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
             copy = DiskResync(disks, comparison, lambda _: None)
-            disks.recorder.start()
+            disks.write_log.start()
             copy.start(0)
 
             def copied() -> bool:
@@ -98,7 +98,7 @@ class Host:
                 comparison.read_some()
                 copy.advance()
                 left = copy.left
-                shadow.take(disks.recorder, disks.recorder.close_epoch())
+                shadow.take(disks.write_log, disks.write_log.close_epoch())
                 return not left
 
             until(copied, "the first copy")
@@ -151,7 +151,7 @@ def test_resize_online_grows_the_open_disk_and_is_protected_again(host: Host, vo
         with host.protected(volume):
             extend(volume, 8 * MIB)
         with host.protected(volume) as disks:
-            assert disks.recorder.regions(0) == 4, "a larger volume alone changes nothing"
+            assert disks.write_log.regions(0) == 4, "a larger volume alone changes nothing"
         assert main(["disk", "resize", UUID, "--run-dir", str(host.run_dir)]) == 0
         assert guest.seek(0, os.SEEK_END) == 8 * MIB
         write(device, 7 * MIB, b"n" * 4096)
@@ -177,7 +177,7 @@ def test_reboot_under_protection_with_pygrub_gets_the_grown_disk(host: Host, vol
                 old.watch()
             assert geometry.measure(device).size == 8 * MIB, "the previous engine must not shrink it"
         with host.protected(volume) as disks:
-            assert disks.recorder.regions(0) == 8
+            assert disks.write_log.regions(0) == 8
 
 
 def test_sectors_4096_are_replicated_and_match_only_4096(host: Host) -> None:

@@ -21,8 +21,7 @@ from checkpointd.hypervisor.xen import eligibility, inspection, versions
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
 from checkpointd.hypervisor.xen import lib as xen
 from checkpointd.hypervisor.xen.domain import Throttle
-from checkpointd.hypervisor.xen.recovery import cleanup as releases
-from checkpointd.hypervisor.xen.recovery import engine_state as states
+from checkpointd.hypervisor.xen.recovery import cleanup, engine_state
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.toolstack import migration_detect, xl
 from checkpointd.native import Mappings
@@ -351,7 +350,7 @@ SHORT = 1  # ns; expires before the first poll
 def detached_cleanly(attached: Attached) -> bool:
     """Detach, and return whether nothing is left for the supervisor to clean up."""
     attached.domain.close()
-    assert attached.watcher.gone == (attached.state is None)
+    assert attached.supervisor.detached == (attached.state is None)
     return attached.state is None
 
 
@@ -359,7 +358,7 @@ def test_close_undoes_all_changes(dom0: Dom0, attached: Attached) -> None:
     attached.domain.enable_dirty_log()
     assert attached.suspend() == 0
     assert detached_cleanly(attached)
-    assert attached.watcher.rested_with, "no other one was started, and noted, after the state was gone"
+    assert attached.supervisor.state_at_stop, "heartbeats stop before the state file is removed"
     assert not dom0.suspended
     assert not dom0.guest.log_on
     assert not dom0.guest.server
@@ -368,12 +367,12 @@ def test_close_undoes_all_changes(dom0: Dom0, attached: Attached) -> None:
 def test_final_message_is_handed_to_supervisor(attached: Attached) -> None:
     attached.domain.supervisor.hand_over(End(EndReason.MOVED))
     assert detached_cleanly(attached)
-    assert attached.watcher.word == End(EndReason.MOVED)
+    assert attached.supervisor.final_message == End(EndReason.MOVED)
 
 
 def test_engine_failure_is_reported_to_supervisor_immediately(attached: Attached) -> None:
     attached.domain.supervisor.report_failure()
-    assert attached.watcher.abandoned, "at once: to detach may take long"
+    assert attached.supervisor.failure_reported, "immediately, because detaching may be slow"
 
 
 def test_close_with_pending_suspend_leaves_cleanup_to_supervisor(dom0: Dom0, attached: Attached) -> None:
@@ -437,44 +436,44 @@ def test_close_keeps_dirty_log_of_another_process(dom0: Dom0, attached: Attached
 
 
 def test_cleanup_without_xenstored_resumes_guest(
-    dom0: Dom0, ops: XenDomainOps, dead: states.EngineState, tmp_path: Path
+    dom0: Dom0, ops: XenDomainOps, dead: engine_state.EngineState, tmp_path: Path
 ) -> None:
     """The resume must precede every xenstore access."""
     dom0.stop()
     dom0.guest.no_store = True
     for _ in range(2):  # the second attempt fails as well
         with pytest.raises(HypervisorError, match=r"Broken pipe"):
-            releases.clean_up(tmp_path, dead, ops)
+            cleanup.clean_up(tmp_path, dead, ops)
         assert not dom0.suspended
     assert dom0.guest.resumes == 1
 
 
 @pytest.fixture
-def dead(tmp_path: Path, ops: XenDomainOps) -> states.EngineState:
+def dead(tmp_path: Path, ops: XenDomainOps) -> engine_state.EngineState:
     """An engine that died after it had asked the guest to suspend, less than a minute ago."""
-    state = states.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 1, 1))
-    states.store(tmp_path, state)
-    states.SuspendMarker(tmp_path, DOMID, late=60.0).close()
+    state = engine_state.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 1, 1))
+    engine_state.store(tmp_path, state)
+    engine_state.SuspendMarker(tmp_path, DOMID, late=60.0).close()
     return state
 
 
 def test_late_suspend_for_dead_engine_is_resumed_by_next_engine(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
-    dead: states.EngineState,
+    dead: engine_state.EngineState,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The guest suspends only after attach() has stopped waiting."""
-    monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
+    monkeypatch.setattr(cleanup, "LATE_SUSPEND", 0.0)
     domain = hypervisor.attach(DOMID)
-    assert states.pending_suspend(tmp_path, DOMID) == 60.0
+    assert engine_state.pending_suspend(tmp_path, DOMID) == 60.0
     table = xen.ffi.cast("struct ck_hypervisor *", domain.table)
     dom0.stop(SUSPEND)
     assert table.suspend(table.domain, 10**10) == 0
     assert table.resume(table.domain) == 0
     assert domain.ended() is None
-    assert states.pending_suspend(tmp_path, DOMID) == 0.0
+    assert engine_state.pending_suspend(tmp_path, DOMID) == 0.0
     dom0.stop(SUSPEND)  # by another process
     assert table.suspend(table.domain, 10**10) == -errno.EBUSY
     assert domain.ended() is EndReason.MOVED
@@ -482,9 +481,9 @@ def test_late_suspend_for_dead_engine_is_resumed_by_next_engine(
 
 
 def test_late_suspend_during_xl_query_is_resumed_immediately(
-    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, dead: states.EngineState, monkeypatch: pytest.MonkeyPatch
+    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, dead: engine_state.EngineState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
+    monkeypatch.setattr(cleanup, "LATE_SUSPEND", 0.0)
 
     def stops(domid: int) -> xl.XlConfig:
         dom0.stop(SUSPEND)
@@ -499,11 +498,11 @@ def test_late_suspend_during_xl_query_is_resumed_immediately(
 def test_late_suspend_during_attach_is_resumed(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
-    dead: states.EngineState,
+    dead: engine_state.EngineState,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(releases, "LATE_LOOK", 0.0)
+    monkeypatch.setattr(cleanup, "LATE_POLL", 0.0)
 
     def stops(*_: object) -> bool:
         dom0.stop(SUSPEND)
@@ -512,7 +511,7 @@ def test_late_suspend_during_attach_is_resumed(
     monkeypatch.setattr(XenDomainOps, "foreign_suspend_requested", stops)
     domain = hypervisor.attach(DOMID)
     assert dom0.guest.resumes == 1
-    assert states.pending_suspend(tmp_path, DOMID) == 0.0
+    assert engine_state.pending_suspend(tmp_path, DOMID) == 0.0
     domain.close()
 
 
@@ -520,15 +519,15 @@ def test_pending_suspend_survives_cleanup_and_failed_attach(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
     ops: XenDomainOps,
-    dead: states.EngineState,
+    dead: engine_state.EngineState,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The supervisor cleans up immediately and keeps polling. One attach fails, and the next one succeeds."""
-    monkeypatch.setattr(releases, "LATE_SUSPEND", 0.0)
-    with states.DomainLock(tmp_path, DOMID):
-        assert releases.clean_up(tmp_path, dead, ops).late == 60.0
-    assert releases.poll_late_suspend(tmp_path, dead, ops) is None
+    monkeypatch.setattr(cleanup, "LATE_SUSPEND", 0.0)
+    with engine_state.DomainLock(tmp_path, DOMID):
+        assert cleanup.clean_up(tmp_path, dead, ops).late == 60.0
+    assert cleanup.poll_late_suspend(tmp_path, dead, ops) is None
 
     with monkeypatch.context() as patched:
         patched.setattr(
@@ -537,15 +536,15 @@ def test_pending_suspend_survives_cleanup_and_failed_attach(
         with pytest.raises(HypervisorError, match="has not answered"):
             hypervisor.attach(DOMID)
     domain = hypervisor.attach(DOMID)
-    assert releases.poll_late_suspend(tmp_path, dead, ops) is None, "the new engine may yet fail"
+    assert cleanup.poll_late_suspend(tmp_path, dead, ops) is None, "the new engine may yet fail"
     dom0.stop(SUSPEND)
     table = xen.ffi.cast("struct ck_hypervisor *", domain.table)
     assert table.suspend(table.domain, 10**10) == 0
     assert domain.ended() is None
     domain.close()
     assert not dom0.suspended
-    releases.remove_stale_state(tmp_path, dead)
-    assert states.load(tmp_path, DOMID) is None
+    cleanup.remove_stale_state(tmp_path, dead)
+    assert engine_state.load(tmp_path, DOMID) is None
 
 
 def test_attach_during_save_is_refused(
@@ -581,7 +580,7 @@ def test_supervisor_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, o
 
 def test_supervisor_pid_reused_by_another_process_is_not_running() -> None:
     own = identify()
-    state = states.EngineState(UUID, DOMID, own, supervisor_pid=own.pid, supervisor_started=own.start_time)
+    state = engine_state.EngineState(UUID, DOMID, own, supervisor_pid=own.pid, supervisor_started=own.start_time)
     assert state.supervisor_running
     assert not replace(state, supervisor_started=own.start_time - 1).supervisor_running
 

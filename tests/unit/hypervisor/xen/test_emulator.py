@@ -16,8 +16,7 @@ import pytest
 
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import lib as xen
-from checkpointd.hypervisor.xen.recovery import cleanup as releases
-from checkpointd.hypervisor.xen.recovery import supervisor
+from checkpointd.hypervisor.xen.recovery import cleanup, supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
@@ -254,7 +253,7 @@ def test_cleanup_resumes_guest_and_device_model(
     if unmapped:
         xen.lib.xen_emulator_close(engine.domain._domain)
     assert engine.state is not None
-    assert "resumed the guest" in releases.clean_up(tmp_path, engine.state, ops).done
+    assert "resumed the guest" in cleanup.clean_up(tmp_path, engine.state, ops).done
     assert model.runs
     assert not dom0.suspended
 
@@ -267,11 +266,11 @@ def test_resume_with_hung_device_model_keeps_guest_suspended(
     model.hang()
     assert engine.suspend(SHORT) == -errno.ETIMEDOUT
     for _ in range(2):
-        with pytest.raises(HypervisorError, match="has to wait for it"):
+        with pytest.raises(HypervisorError, match="Cannot resume the device model"):
             ops.resume(DOMID)
         assert dom0.suspended
     model.cont()
-    monkeypatch.setattr(ops, "_emulator_timeout", releases.EMULATOR_TIMEOUT)
+    monkeypatch.setattr(ops, "_emulator_timeout", cleanup.EMULATOR_TIMEOUT)
     ops.resume(DOMID)
     assert not dom0.suspended
     assert model.runs
@@ -285,7 +284,7 @@ def test_recover_waits_longer_for_device_model_than_supervisor(
     assert engine.suspend(SHORT) == -errno.ETIMEDOUT
     assert engine.state is not None
     threading.Timer(3 * supervisor.EMULATOR_TIMEOUT, model.cont).start()
-    assert "resumed the guest" in releases.clean_up(tmp_path, engine.state, ops).done
+    assert "resumed the guest" in cleanup.clean_up(tmp_path, engine.state, ops).done
     assert model.runs
     assert not dom0.suspended
 
@@ -318,7 +317,7 @@ def test_resume_with_non_running_device_model_keeps_guest_suspended(
     dom0.guest.emulated = True
     dom0.stop(SUSPEND)
     for _ in range(2):
-        with pytest.raises(HypervisorError, match="has to wait for it"):
+        with pytest.raises(HypervisorError, match="Cannot resume the device model"):
             ops.resume(DOMID)
         assert dom0.suspended
 

@@ -81,12 +81,12 @@ def test_the_next_engine_copies_only_what_the_standby_has_not_synced(guest: Fake
     taker = begun(guest)
     for epoch in (10, 11, 12):
         guest.write(0, (epoch % 2) * REGION_BYTES, b"x" * BLOCK)
-        taker.take(0, KEY, guest.recorder.close_epoch(), epoch)
+        taker.take(0, KEY, guest.write_log.close_epoch(), epoch)
         taker.release(0)
     taker.synced(11)
     taker.discard()
     guest.write(1, 0, b"y" * BLOCK)
-    noted = guest.recorder.synced
+    noted = guest.write_log.synced
     assert noted is not None
     assert (noted.session.hex(), noted.epoch) == (SESSION, 11)
 
@@ -112,11 +112,11 @@ def test_a_standby_that_syncs_nothing_for_long_costs_little_memory(
     taker = begun(guest)
     for epoch in range(1, 101):
         guest.write(0, 0, b"x" * BLOCK)
-        taker.take(0, KEY, guest.recorder.close_epoch(), epoch)
+        taker.take(0, KEY, guest.write_log.close_epoch(), epoch)
         taker.release(0)
     assert len(taker._unsynced) <= 8
     taker.synced(60)
-    noted = guest.recorder.synced
+    noted = guest.write_log.synced
     assert isinstance(noted, SyncedEpoch)
     assert 0 < noted.epoch <= 60
 
@@ -153,11 +153,11 @@ def large() -> Iterator[FakeDisks]:
     """Two disks of 20 regions each, which a standby has completely, and of which every second region changes then."""
     made = FakeDisks((20 * REGION_BYTES, 20 * REGION_BYTES))
     taker = begun(made)
-    taker.take(0, KEY, made.recorder.close_epoch(), 1)
+    taker.take(0, KEY, made.write_log.close_epoch(), 1)
     taker.synced(1)
     taker.discard()
     for disk in (0, 1):
-        made.recorder.mark(disk, range(0, 20, 2))
+        made.write_log.mark(disk, range(0, 20, 2))
     yield made
     made.close()
 
@@ -191,9 +191,9 @@ def test_resync_interrupted_repeatedly_repeats_only_the_last_part_and_new_writes
 
 
 def test_resume_point_of_another_recorder_leads_to_a_full_comparison(large: FakeDisks) -> None:
-    sessions = large.recorder.sessions
+    sessions = large.write_log.sessions
     _, there = interrupted(large, replica(1), 8)
-    large.recorder.sessions = sessions  # as in a clone, or after a restore from a backup
+    large.write_log.sessions = sessions  # as in a clone, or after a restore from a backup
     assert interrupted(large, there, 0)[0] == 40
 
 
@@ -299,7 +299,7 @@ class Model(RuleBasedStateMachine):
         assert self.arena is not None
         arena, epoch = self.arena, self.epoch
         self.guest.settle()  # a write on its way may be in the epoch or not
-        closed, then = self.guest.recorder.close_epoch(), [bytearray(disk) for disk in self.guest.content]
+        closed, then = self.guest.write_log.close_epoch(), [bytearray(disk) for disk in self.guest.content]
         self.guest.write(1, 0, b"after the pause!" * (BLOCK // 16))
         if self.take(arena, closed, epoch):
             self.flights.append((arena, epoch, then))

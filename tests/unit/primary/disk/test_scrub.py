@@ -29,10 +29,10 @@ class Hosts:
 
     def __init__(self) -> None:
         self.guest = FakeDisks(SIZES)
-        self.guest.recorder.start()
+        self.guest.write_log.start()
         self.there = [bytearray(size) for size in SIZES]
         self.comparison = FakeComparison(self.guest, KEY)
-        self.scrub = Scrub(self.guest.recorder, self.comparison)
+        self.scrub = Scrub(self.guest.write_log, self.comparison)
         self.now, self.epoch = 0.0, 0
         self.synced = DurableEpoch(0, 0)
         self.sync()
@@ -40,8 +40,8 @@ class Hosts:
     def sync(self) -> None:
         """Let the standby have all that was written."""
         self.epoch += 1
-        closed = self.guest.recorder.close_epoch()
-        self.guest.recorder.start()
+        closed = self.guest.write_log.close_epoch()
+        self.guest.write_log.start()
         self.synced = DurableEpoch(self.epoch, closed)
 
     def write(self, disk: int, at: int, data: bytes, *, late: bool = False) -> None:
@@ -71,7 +71,7 @@ def test_what_a_broken_disk_has_changed_is_sent_again_and_the_second_time_it_is_
     assert hosts.poll(2 * RECHECK_DELAY) == []
     hosts.there[0][7 * REGION_BYTES + 5] ^= 1
     assert hosts.poll(RECHECK_DELAY + 2 * TURN) == [(0, 7)]
-    hosts.guest.recorder.mark(0, [7])
+    hosts.guest.write_log.mark(0, [7])
     hosts.sync()
     assert hosts.scrub.status() | {"compared": 0} == {"compared": 0, "differences": 1, "damaged": 0, "unreadable": 0}
     # It is sent again, and the disk there breaks it once more.
@@ -89,7 +89,7 @@ def test_a_guest_that_changes_what_it_is_writing_is_no_alarm(hosts: Hosts) -> No
         hosts.sync()
         assert hosts.poll(RECHECK_DELAY + 2 * TURN) == [(0, 7)]
         hosts.there[0][7 * REGION_BYTES] ^= 0xFF
-        hosts.guest.recorder.mark(0, [7])
+        hosts.guest.write_log.mark(0, [7])
         hosts.sync()
         assert hosts.poll(2 * RECHECK_DELAY) == []
         assert (hosts.scrub.differences, hosts.scrub.damaged) == (sent, set())
