@@ -61,7 +61,7 @@ class PageCache:
     @property
     def _handle(self) -> CData:
         if self._base is None:
-            raise ValueError("this History is closed")
+            raise ValueError("this PageCache is closed")
         return self._cache
 
     def encode(self, record: ReadableBuffer, out: WriteableBuffer | None = None, *, every: int = 1) -> DeltaResult:

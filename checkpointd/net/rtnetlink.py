@@ -43,7 +43,7 @@ EGRESS: Final = 0xFFFFFFF3  # parent of egress filters: TC_H_MIN_EGRESS
 _LINK = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, which of them change
 _TC = struct.Struct("=B3xiIII")  # struct tcmsg: family, index of the interface, handle, parent, info
 _ALL = socket.htons(3)  # ETH_P_ALL: checkpointd's filters match every protocol
-_HANDLE = 1  # of our filter among those with its pref
+_HANDLE = 1  # of checkpointd's filter among those with its pref
 
 
 @dataclass(frozen=True, slots=True)

@@ -183,7 +183,7 @@ def redirects_to(index: int, tap: int) -> bool:
 
 
 def is_intact(tap: int) -> bool:
-    """Return whether a tap is still as create_tap() has made it: present, up, and with our two filters first."""
+    """Return whether a tap is unchanged since create_tap(): present, up, and with its two filters first."""
     ours = [(FIRST, "bpf", NAME)]
     try:
         with Netlink() as netlink:

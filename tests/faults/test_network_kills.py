@@ -42,20 +42,20 @@ for step in sys.argv[2:]:
 
 # What an earlier engine left, this engine's steps, the failpoint of the kill, and the expected result: is the interface
 # blocked, and may it be unblocked?
-FULL_CYCLE = ["engine", "hold", "open", "close"]
+FULL_CYCLE = ["engine", "plug", "unplug", "close"]
 KILLS = [
     ("nothing", FULL_CYCLE, "output.recorded", False, True),
     ("nothing", FULL_CYCLE, "output.tap", False, True),
     ("nothing", FULL_CYCLE, "output.redirected", True, True),
     ("nothing", FULL_CYCLE, "engine", True, True),
     ("nothing", FULL_CYCLE, "output.plug-recorded", True, False),
-    ("nothing", FULL_CYCLE, "hold", True, False),
+    ("nothing", FULL_CYCLE, "plug", True, False),
     ("nothing", FULL_CYCLE, "output.unplug-recorded", True, True),
-    ("nothing", FULL_CYCLE, "open", True, True),
+    ("nothing", FULL_CYCLE, "unplug", True, True),
     ("nothing", FULL_CYCLE, "output.passing", False, True),
     ("nothing", FULL_CYCLE, "output.cleared", False, True),
     ("nothing", FULL_CYCLE, "output.closed", False, True),
-    ("nothing", ["engine", "hold", "close"], "close", True, False),
+    ("nothing", ["engine", "plug", "close"], "close", True, False),
     ("held output", FULL_CYCLE, "output.recorded", True, False),
     ("held output", FULL_CYCLE, "output.blocked", True, False),
     ("held output", FULL_CYCLE, "output.tap", True, False),
@@ -150,7 +150,7 @@ def test_hotplugged_interface_is_blocked_at_every_step_after_the_first(
     net.plug(net.guest, "vif1.1", "eth1", "00:16:3e:00:00:03")
     net.guest.disable_ipv6()
     with net.guest.wire("eth1") as guest:
-        kill_at(path, ["engine", "hold", "follow"], f"hold>{point}", guest)
+        kill_at(path, ["engine", "plug", "follow"], f"plug>{point}", guest)
         found = state.load(path)
         assert found is not None
         assert (sorted(found.links), found.may_unplug) == (["vif1.0", "vif1.1"], False)

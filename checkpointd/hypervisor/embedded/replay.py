@@ -164,7 +164,7 @@ def replay(paths: Sequence[Path], until: int | None = None) -> ReplayedGuest:
     """
     logs = [inputlog.read(path) for path in paths]
     if not logs or logs[0].base_step != 0:
-        raise StateError("the first log must be that of the fresh guest (base step 0)")
+        raise StateError("the first log must be that of the boot (base step 0)")
     for log in logs[1:]:
         if log.guest != logs[0].guest:
             raise StateError(f"{log.path} is the log of another guest than {logs[0].path}")

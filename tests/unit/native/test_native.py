@@ -381,7 +381,7 @@ def test_image_matches_oracle_after_any_operations(steps: list[tuple[str, list]]
             assert native.check_record(record, NR_PFNS) is None
             native.scatter(image.address, NR_PFNS, image.populated, record)
             nth = iter(range(len(with_data)))
-            for kind, pfn in items:  # in order: the last word for a pfn wins
+            for kind, pfn in items:  # later entries for a pfn override earlier ones
                 if kind in DATA_TYPES:
                     image.oracle[pfn] = bytes([number + 1, next(nth)]) * (PAGE // 2)
                 else:

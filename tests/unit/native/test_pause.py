@@ -131,7 +131,7 @@ def test_types_reply_for_other_pfns_fails_epoch(guest: Guest) -> None:
 
 def test_dirty_bits_beyond_guest_are_ignored(guest: Guest) -> None:
     guest.lib.fake_swap(guest.handle, NR_PFNS - 1)
-    guest.lib.fake_dirty(guest.handle, NR_PFNS)  # the padding bits of the log's last word are undefined
+    guest.lib.fake_dirty(guest.handle, NR_PFNS)  # the log's padding bits are undefined
     outcome = guest.pause()
     assert (outcome.dirty, list(guest.carried)) == (1, [NR_PFNS - 1])
 
