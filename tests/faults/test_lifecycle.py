@@ -56,7 +56,7 @@ def test_status_without_an_output_buffer_reports_no_buffering(pair: Pair, monkey
 def test_dropped_output_raises_one_alarm_per_burst(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(service, "OUTPUT_STATS_EVERY", math.inf)  # only this test updates the statistics
+    monkeypatch.setattr(service, "STATS_INTERVAL", math.inf)  # only this test updates the statistics
     _, _, engine = pair.protected()
 
     def alarms() -> float:

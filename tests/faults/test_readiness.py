@@ -61,7 +61,7 @@ def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, pyt
             namespace.rename(away)
         namespace.touch()
 
-    check_readiness_follows(standby, f"cannot make {namespace}", clear, namespace.unlink)
+    check_readiness_follows(standby, f"Cannot create {namespace}", clear, namespace.unlink)
     guest.kill()
     standby.wait(guest, "active")
 
