@@ -360,11 +360,11 @@ class GuestDisks:
         point: ResumePoint | None = None,
         *,
         final: bool,
-        alone: bool,
+        no_replica: bool,
     ) -> None:
         """Accept the writes of a part before it is acknowledged, so that its commit cannot fail. `unchanged`: the
-        regions that the primary omits. `point`: the part's resume point; None: the previous one still holds. `alone`:
-        there is no memory replica whose epoch the volumes must keep.
+        regions that the primary omits. `point`: the part's resume point; None: the previous one still holds.
+        `no_replica`: there is no memory replica whose epoch the volumes must keep.
 
         Raises JournalFullError: retry after a sync(). TooLargeError: retry once the memory replica is invalidated.
         DiskError: the volumes have failed, or the received data is invalid.
@@ -383,12 +383,12 @@ class GuestDisks:
                 self._regions.unchanged(*region, clean=self._baselines.is_clean(*region))
             if store.state is not DiskState.CONSISTENT:
                 raise TooLargeError("The volumes are inconsistent.")
-            if alone and not final and store.waiting > RESYNC_BUFFER and self._undo_limit >= self._area:
+            if no_replica and not final and store.waiting > RESYNC_BUFFER and self._undo_limit >= self._area:
                 raise TooLargeError("The resync is written directly to the volumes, so that it can be resumed.")
             self._reserve(store, sum(map(len, frames)), final=final)
             store.admit(self._writes(frames))
         except TooLargeError:
-            if not alone:
+            if not no_replica:
                 raise
             self._write_resync(store, frames, final=final)
         except DiskError as error:

@@ -169,7 +169,12 @@ class ReplicaWorker:
         assert self._key is not None, "a session has started"
         replica = self._ensure_replica()
         self.disks.admit(
-            part.epoch, part[WRITES], part[UNCHANGED], part[PROGRESS], final=part.final, alone=replica.epoch is None
+            part.epoch,
+            part[WRITES],
+            part[UNCHANGED],
+            part[PROGRESS],
+            final=part.final,
+            no_replica=replica.epoch is None,
         )
         replica.decompress(part, self._key)
         replica.admit(part)

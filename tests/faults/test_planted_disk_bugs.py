@@ -153,7 +153,7 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     admit = GuestDisks.admit
     if planted:
         monkeypatch.setattr(
-            GuestDisks, "admit", lambda *arguments, final, alone: admit(*arguments, final=final, alone=True)
+            GuestDisks, "admit", lambda *arguments, final, no_replica: admit(*arguments, final=final, no_replica=True)
         )
 
     def in_resync() -> bool:

@@ -19,10 +19,10 @@ from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, HostIdentity
 from checkpointd.hypervisor.embedded import volume
-from checkpointd.hypervisor.embedded.domain_dir import DOMID_MAX, DomainDir
+from checkpointd.hypervisor.embedded.domain_dir import DomainDir
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain import DOMID_MAX, identity_of
 from checkpointd.util.errors import CheckpointdError, UsageError
 from checkpointd.util.spawn import module_command, set_process_title
 

@@ -17,20 +17,18 @@ from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.block.tracking.tracker import Tracker
 from checkpointd.hypervisor.base import DomainInfo, EndReason, NullSupervisor, SavedConfig
 from checkpointd.hypervisor.embedded import protocol, records, toolstack
-from checkpointd.hypervisor.embedded.domain_dir import parse_info
 from checkpointd.hypervisor.embedded.host import REASONS
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
 from checkpointd.hypervisor.embedded.volume import NAME
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from checkpointd.net.base import OutputStats
-from checkpointd.util import failpoints
+from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from checkpointd.block.stall import Stall
-    from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.protocol import Message
     from checkpointd.util.problem import Problem
 
@@ -170,7 +168,7 @@ class EmbeddedDomain:
             ) from error
         try:
             answer, descriptors = protocol.call(self._connection, {"op": "attach"})
-            self._info = parse_info(answer["info"])
+            self._info = codec.decode(DomainInfo, answer["info"])
             of_disk = [descriptors.pop() for _ in range(3 * bool(self._info.disks))]
             try:
                 self._client: Any = self._connect(descriptors)  # None once closed

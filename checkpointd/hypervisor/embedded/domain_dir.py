@@ -9,19 +9,17 @@ input.log    the guest's input log (inputlog.py). It is kept for replay; the nex
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 
 from checkpointd.daemon import paths
 from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.util import codec
+from checkpointd.util.domain import DOMID_MAX
 from checkpointd.util.errors import DomainBusyError
 from checkpointd.util.fs import is_listening
 from checkpointd.util.proc import HostIdentity, identify
-
-DOMID_MAX = 0x7FEF  # the highest that Xen gives to a domain (DOMID_FIRST_RESERVED - 1)
 
 
 def namespace_directory(namespace: str, run_dir: Path | None = None) -> Path:
@@ -80,7 +78,7 @@ class DomainDir:
     def publish(self, info: DomainInfo) -> None:
         """Write domain.json atomically, so that other processes can find the guest."""
         temporary = self.domain_json.with_suffix(".new")
-        temporary.write_text(json.dumps(asdict(info)), encoding="utf-8")
+        temporary.write_bytes(codec.dumps(info))
         temporary.rename(self.domain_json)
 
     def close(self) -> None:
@@ -88,12 +86,6 @@ class DomainDir:
         self.domain_json.unlink(missing_ok=True)
         self.control.unlink(missing_ok=True)
         os.close(self._lock)
-
-
-def parse_info(fields: dict[str, object]) -> DomainInfo:
-    """Convert the result of asdict() back to a DomainInfo."""
-    host = HostIdentity(**fields["host"])  # type: ignore[arg-type]  # written by a trusted host
-    return DomainInfo(**{**fields, "host": host})  # type: ignore[arg-type]  # as above
 
 
 def read_all(run_dir: Path | None = None) -> list[tuple[str, DomainInfo]]:
@@ -111,8 +103,8 @@ def read_domains(namespace: Path) -> list[DomainInfo]:
     """Return the guests of a namespace whose host is running, sorted by domid."""
     found = []
     for path in namespace.glob("*/domain.json"):
-        with suppress(OSError, ValueError, TypeError, KeyError):  # removed meanwhile, or not a domain's file
-            info = parse_info(json.loads(path.read_text(encoding="utf-8")))
+        with suppress(OSError, codec.CodecError):  # removed meanwhile, or not a domain's file
+            info = codec.loads(DomainInfo, path.read_bytes())
             if is_listening(Path(info.host.control)):
                 found.append(info)
     return sorted(found, key=lambda info: info.domid)

@@ -14,7 +14,7 @@ import socket
 import time
 from collections import deque
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -24,7 +24,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.embedded import inputlog, protocol
 from checkpointd.hypervisor.embedded.lib import HOST_POINTS, arm, check, ffi, lib
 from checkpointd.hypervisor.embedded.volume import BLOCK, NAME, EmbeddedVolume
-from checkpointd.util import failpoints
+from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 
 if TYPE_CHECKING:
@@ -332,7 +332,7 @@ class GuestHost:
         try:
             self._answer(
                 connection,
-                {"info": asdict(self._info()), "era_file": self._volume and str(self._volume.era_file)},
+                {"info": codec.encode(self._info()), "era_file": self._volume and str(self._volume.era_file)},
                 (
                     memory,
                     host.control_fd,
@@ -386,7 +386,7 @@ class GuestHost:
     def _view(self) -> Message:
         stats = self._stats()
         return {
-            "info": asdict(self._info()),
+            "info": codec.encode(self._info()),
             "engine": 0 if self._engine is None else self._engines,  # number of the attached engine; 0: none is
             "step": stats.step,
             "paused": bool(stats.paused),

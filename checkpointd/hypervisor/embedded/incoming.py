@@ -15,7 +15,7 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,9 +23,10 @@ from checkpointd.daemon import paths
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
-from checkpointd.hypervisor.embedded.domain_dir import DomainDir, parse_info
+from checkpointd.hypervisor.embedded.domain_dir import DomainDir
 from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, GuestHost, HostConfig
 from checkpointd.hypervisor.embedded.records import GuestContext
+from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.spawn import module_command
@@ -84,7 +85,7 @@ class EmbeddedIncoming:
         self._nr_pfns = info.nr_pfns
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         config = {
-            "info": asdict(info),
+            "info": codec.encode(info),
             "namespace": str(namespace),
             "memory": memory_fd,
             "socket": theirs.fileno(),
@@ -127,7 +128,7 @@ class EmbeddedIncoming:
         self._socket.close()
         # The guest's process may outlive this one, which must reap it otherwise.
         BackgroundCall("guest-reaper").start(self._process.wait)
-        return parse_info(answer["info"])
+        return codec.decode(DomainInfo, answer["info"])
 
     def _request_start(self, state: tuple[bytes, bytes, bytes], paused: bool, term: int) -> protocol.Message:
         """Send the start request and wait for the reply. The state is passed in a memfd, because a large guest's bitmap
@@ -213,7 +214,7 @@ def main(argv: Sequence[str]) -> int:
     os.set_inheritable(memory_fd, False)
     channel = socket.socket(fileno=config["socket"])
     channel.set_inheritable(False)
-    info = parse_info(config["info"])
+    info = codec.decode(DomainInfo, config["info"])
     received = protocol.receive(channel)
     if received is None:
         return 0  # the secondary has died, or has discarded this process
@@ -242,7 +243,7 @@ def main(argv: Sequence[str]) -> int:
 
     def started() -> None:
         with suppress(OSError):  # the secondary has died; the guest runs anyway
-            protocol.send(channel, {"info": asdict(replace(host.info, ram_pages=host.ram_pages))})
+            protocol.send(channel, {"info": codec.encode(replace(host.info, ram_pages=host.ram_pages))})
         channel.close()
         os.close(memory_fd)
         boot.set_title(host)

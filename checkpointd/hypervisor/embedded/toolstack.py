@@ -9,15 +9,16 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import protocol
-from checkpointd.hypervisor.embedded.domain_dir import parse_info, read_domains
+from checkpointd.hypervisor.embedded.domain_dir import read_domains
+from checkpointd.util import codec
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.boot import BootConfig
 
 BALLOON_BATCH = 4096  # pfns per request: less than 48 KiB of JSON, which is within MESSAGE_MAX
@@ -70,7 +71,7 @@ def _request(info: DomainInfo, request: protocol.Message, timeout: float) -> pro
 def query(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> EmbeddedGuestState:
     """Ask a guest's host for the state of the guest."""
     fields = _request(info, {"op": "info"}, timeout)
-    return EmbeddedGuestState(**{**fields, "info": parse_info(fields["info"])})
+    return EmbeddedGuestState(**{**fields, "info": codec.decode(DomainInfo, fields["info"])})
 
 
 def next_era(info: DomainInfo) -> int:

@@ -180,7 +180,7 @@ def test_torn_replica_is_not_started(primary: Side, secondary: Side, transports:
             with pytest.raises(HypervisorError):
                 secondary.hypervisor.prepare(info, fd).start(context, image.devices, populated)
         with pytest.raises(HypervisorError, match="another guest"):
-            secondary.hypervisor.prepare(replace(info, uuid=info.uuid[::-1]), fd).start(
+            secondary.hypervisor.prepare(replace(info, uuid="00000000-0000-4000-8000-000000000000"), fd).start(
                 image.context, image.devices, image.populated
             )
         with pytest.raises(HypervisorError, match="bitmap"):
@@ -194,9 +194,9 @@ CREATOR = """
 import json, os, sys
 from pathlib import Path
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.domain_dir import parse_info
+from checkpointd.util import codec, domain
 fd = os.memfd_create("image")
-info = parse_info(json.loads(sys.argv[2]))
+info = codec.loads(domain.DomainInfo, sys.argv[2])
 os.truncate(fd, info.nr_pfns * 4096)
 incoming = EmbeddedHypervisor("secondary", Path(sys.argv[1])).prepare(info, fd)
 print(incoming._process.pid, flush=True)

@@ -55,15 +55,15 @@ class Host:
         )
 
     def epoch(self, number: int, *writes: bytes) -> None:
-        self.disks.admit(number, writes, final=True, alone=False)
+        self.disks.admit(number, writes, final=True, no_replica=False)
         self.disks.commit(number)
 
     def full_sync(self, number: int = 1) -> None:
         self.disks.begin(INFO, 1, number)
         assert self.disks.synced is None
-        self.disks.admit(number, ALL[:1], final=False, alone=True)
+        self.disks.admit(number, ALL[:1], final=False, no_replica=True)
         self.disks.sync()
-        self.disks.admit(number, ALL[1:], final=True, alone=True)
+        self.disks.admit(number, ALL[1:], final=True, no_replica=True)
         self.disks.commit(number)
 
     def load_stored_state(self) -> None:
@@ -95,7 +95,7 @@ def test_full_sync_makes_volumes_consistent(host: Host) -> None:
 def test_full_sync_with_missing_region_is_refused(host: Host) -> None:
     host.disks.begin(INFO, 1, 1)
     with pytest.raises(DiskError, match="ended after"):
-        host.disks.admit(1, [ALL[0], ALL[0]], final=True, alone=True)  # as many bytes as the disks have
+        host.disks.admit(1, [ALL[0], ALL[0]], final=True, no_replica=True)  # as many bytes as the disks have
     assert host.disks.synced is None
 
 
@@ -103,20 +103,20 @@ def test_unchanged_region_requires_digest_reported_in_this_session(host: Host) -
     host.disks.begin(INFO, 1, 1)
     assert host.disks.digests(KEY, 1, 0, 1) == (0, KEY.digest(b"?" * SIZE))
     with pytest.raises(DiskError, match="copy differs"):
-        host.disks.admit(1, [], [UnchangedRegion(1, 0, KEY.digest(b"!" * SIZE))], final=False, alone=True)
+        host.disks.admit(1, [], [UnchangedRegion(1, 0, KEY.digest(b"!" * SIZE))], final=False, no_replica=True)
     with pytest.raises(CheckpointdError, match="copy differs"):
         host.disks.begin(INFO, 1, 2)
     host.disks.begin(INFO, 1, 2)
     unchanged = UnchangedRegion(1, 0, KEY.digest(b"?" * SIZE))
     with pytest.raises(DiskError, match="copy differs"):
         host.disks.admit(
-            2, [], [unchanged], final=False, alone=True
+            2, [], [unchanged], final=False, no_replica=True
         )  # a digest from the previous session does not count
     with pytest.raises(CheckpointdError, match="copy differs"):
         host.disks.begin(INFO, 1, 3)
     host.disks.begin(INFO, 1, 3)
     host.disks.digests(KEY, 1, 0, 1)
-    host.disks.admit(3, ALL[:1], [unchanged], final=True, alone=True)
+    host.disks.admit(3, ALL[:1], [unchanged], final=True, no_replica=True)
     assert host.disks.synced_epoch == 3
 
 
@@ -137,7 +137,7 @@ def test_digests_report_pending_and_unreadable_regions(host: Host, monkeypatch: 
 def test_resync_within_journal_keeps_old_epoch_until_complete(host: Host) -> None:
     host.full_sync()
     host.disks.begin(INFO, 1, 2)
-    host.disks.admit(2, [written(0, 0, b"x" * 512)], final=False, alone=False)
+    host.disks.admit(2, [written(0, 0, b"x" * 512)], final=False, no_replica=False)
     host.disks.sync()
     assert host.disks.sync_for_failover(1) == (1, 1)
     assert host.xvda() == bytes(512)
@@ -147,11 +147,11 @@ def test_resync_larger_than_journal_requires_invalidated_replica(host: Host) -> 
     host.full_sync()
     host.disks.begin(INFO, 1, 2)
     kept, rest = written(0, 0, b"x" * 512), written(1, 0, b"y" * AREA)
-    host.disks.admit(2, [kept], final=False, alone=False)
+    host.disks.admit(2, [kept], final=False, no_replica=False)
     with pytest.raises(TooLargeError):
-        host.disks.admit(2, [rest], final=True, alone=False)
+        host.disks.admit(2, [rest], final=True, no_replica=False)
     assert host.disks.synced is not None, "the volumes stay consistent"
-    host.disks.admit(2, [rest], final=True, alone=True)
+    host.disks.admit(2, [rest], final=True, no_replica=True)
     assert (host.disks.synced_epoch, host.xvda()) == (2, b"x" * 512)
 
 
@@ -160,37 +160,37 @@ def test_admit_full_journal_or_budget_succeeds_after_sync(host: Host) -> None:
     half = written(0, 0, b"x" * (AREA // 2), 2)
     host.epoch(2, half)
     with pytest.raises(JournalFullError):
-        host.disks.admit(3, [written(0, 0, b"y" * (AREA // 2), 3)], final=True, alone=False)
+        host.disks.admit(3, [written(0, 0, b"y" * (AREA // 2), 3)], final=True, no_replica=False)
     host.disks.sync()
     host.epoch(3, written(0, 0, b"y" * (AREA // 2), 3))
     host.budget.limit = host.budget.used
     with pytest.raises(JournalFullError, match="receive-buffer"):
-        host.disks.admit(4, [written(0, 0, b"z" * 512, 4)], final=True, alone=False)
+        host.disks.admit(4, [written(0, 0, b"z" * 512, 4)], final=True, no_replica=False)
     host.disks.sync()
     host.epoch(4, written(0, 0, b"z" * 512, 4))
 
 
 def test_resync_full_buffer_succeeds_after_sync(host: Host) -> None:
     host.disks.begin(INFO, 1, 1)
-    host.disks.admit(1, ALL, final=False, alone=True)
+    host.disks.admit(1, ALL, final=False, no_replica=True)
     assert host.xvda() == b"?" * 512
     more = [written(0, 512, b"y" * 512)]
     with pytest.raises(JournalFullError):
-        host.disks.admit(1, more, final=True, alone=True)
+        host.disks.admit(1, more, final=True, no_replica=True)
     assert host.disks.sync()
     assert host.xvda() == bytes(512)
-    host.disks.admit(1, more, final=True, alone=True)
+    host.disks.admit(1, more, final=True, no_replica=True)
     assert host.xvda(1024) == bytes(512) + b"y" * 512
 
 
 def test_resync_write_error_ends_session_inconsistent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.disks.begin(INFO, 1, 1)
-    host.disks.admit(1, ALL, final=False, alone=True)
+    host.disks.admit(1, ALL, final=False, no_replica=True)
     with monkeypatch.context() as broken:
         broken.setattr(DirectFile, "write", Mock(side_effect=OSError(5, "it is broken")))
         assert not host.disks.sync()
     with pytest.raises(DiskError, match="it is broken"):
-        host.disks.admit(1, ALL, final=True, alone=True)
+        host.disks.admit(1, ALL, final=True, no_replica=True)
     with pytest.raises(DiskError, match="it is broken"):
         host.disks.begin(INFO, 1, 2)
     host.disks.begin(INFO, 1, 2)
@@ -199,7 +199,7 @@ def test_resync_write_error_ends_session_inconsistent(host: Host, monkeypatch: p
 
 def test_resync_write_error_during_final_part_stays_inconsistent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.disks.begin(INFO, 1, 1)
-    host.disks.admit(1, ALL, final=False, alone=True)
+    host.disks.admit(1, ALL, final=False, no_replica=True)
 
     def split(payload: bytes) -> Iterator[records.WriteRecord]:
         with monkeypatch.context() as broken:
@@ -209,7 +209,7 @@ def test_resync_write_error_during_final_part_stays_inconsistent(host: Host, mon
 
     monkeypatch.setattr(replica, "split", split)
     with pytest.raises(DiskError):
-        host.disks.admit(1, [written(0, 0, b"x" * 512)], final=True, alone=True)
+        host.disks.admit(1, [written(0, 0, b"x" * 512)], final=True, no_replica=True)
     assert host.disks.synced is None
 
 
@@ -217,7 +217,7 @@ def test_admit_write_of_committed_epoch_is_refused(host: Host) -> None:
     host.full_sync()
     host.epoch(2, written(0, 0, b"x" * 512, 7))
     with pytest.raises(DiskError, match="after the epoch that it belongs to"):
-        host.disks.admit(3, [written(0, 512, b"x" * 512, 7)], final=True, alone=False)
+        host.disks.admit(3, [written(0, 512, b"x" * 512, 7)], final=True, no_replica=False)
 
 
 # ---------------------------------------------------------------- opening the volumes
@@ -247,7 +247,7 @@ def test_admit_after_failed_begin_is_refused(host: Host) -> None:
     with pytest.raises(CheckpointdError, match="missing on the secondary"):
         host.disks.begin(INFO, 1, 2)
     with pytest.raises(DiskError):
-        host.disks.admit(2, [], final=True, alone=False)
+        host.disks.admit(2, [], final=True, no_replica=False)
 
 
 def test_begin_refused_by_approve_changes_no_volume_and_closes_them(host: Host) -> None:
@@ -261,7 +261,7 @@ def test_begin_refused_by_approve_changes_no_volume_and_closes_them(host: Host) 
 
 def test_begin_with_other_volumes_syncs_to_them(host: Host) -> None:
     host.disks.begin(INFO, 1, 1)
-    host.disks.admit(1, ALL[:1], final=False, alone=True)
+    host.disks.admit(1, ALL[:1], final=False, no_replica=True)
     before, host.directory = host.directory, host.directory / "new"
     host.directory.mkdir()
     for disk in INFO.disks:
@@ -283,7 +283,7 @@ def test_begin_no_space_for_journal_is_refused(host: Host) -> None:
 @pytest.mark.parametrize("reason", [EndReason.POWEROFF, EndReason.REBOOT, EndReason.MOVED])
 def test_end_after_guest_shutdown_commits_last_writes(host: Host, reason: EndReason) -> None:
     host.full_sync()
-    host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, alone=False)
+    host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, no_replica=False)
     assert host.disks.end(reason) == (reason is not EndReason.MOVED), "a guest that has moved may still write"
     assert host.xvda() == b"x" * 512
     host.disks.begin(INFO, 1, 3)
@@ -293,7 +293,7 @@ def test_end_after_guest_shutdown_commits_last_writes(host: Host, reason: EndRea
 
 def test_end_after_complete_resync_leaves_volumes_consistent(host: Host) -> None:
     host.disks.begin(INFO, 1, 1)
-    host.disks.admit(1, ALL, final=False, alone=True)
+    host.disks.admit(1, ALL, final=False, no_replica=True)
     host.disks.end(EndReason.REBOOT)
     host.disks.begin(INFO, 1, 2)
     assert host.disks.synced is not None
@@ -301,7 +301,7 @@ def test_end_after_complete_resync_leaves_volumes_consistent(host: Host) -> None
 
 def test_end_after_incomplete_resync_leaves_volumes_inconsistent(host: Host) -> None:
     host.disks.begin(INFO, 1, 1)
-    host.disks.admit(1, ALL[:1], final=False, alone=True)
+    host.disks.admit(1, ALL[:1], final=False, no_replica=True)
     assert not host.disks.end(EndReason.POWEROFF)
     host.disks.begin(INFO, 1, 2)
     assert host.disks.synced is None
@@ -309,7 +309,7 @@ def test_end_after_incomplete_resync_leaves_volumes_inconsistent(host: Host) -> 
 
 def test_end_without_guest_shutdown_drops_uncommitted_writes(host: Host) -> None:
     host.full_sync()
-    host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, alone=False)
+    host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, no_replica=False)
     assert not host.disks.end()
     assert host.xvda() == bytes(512)
     assert (host.disks.status() or {})["state"] == "consistent"
@@ -318,7 +318,7 @@ def test_end_without_guest_shutdown_drops_uncommitted_writes(host: Host) -> None
 def test_hand_over_yields_disks_at_epoch_of_memory(host: Host) -> None:
     host.full_sync()
     host.epoch(2, written(0, 0, b"x" * 512, 2))
-    host.disks.admit(3, [written(0, 0, b"y" * 512, 3)], final=True, alone=False)  # not acked
+    host.disks.admit(3, [written(0, 0, b"y" * 512, 3)], final=True, no_replica=False)  # not acked
     with pytest.raises(CheckpointdError, match="not at epoch 3"):
         host.disks.sync_for_failover(3)
     assert host.disks.sync_for_failover(2) == (1, 2)
@@ -353,7 +353,7 @@ def test_volume_replaced_while_stopped_needs_full_sync(
 ) -> None:
     """The replacement is empty, and has the same name and size."""
     host.disks.begin(INFO, 1, 1)
-    host.disks.admit(1, [*ALL, *(written(place, 4096, b"x" * 512) for place in (0, 1))], final=True, alone=True)
+    host.disks.admit(1, [*ALL, *(written(place, 4096, b"x" * 512) for place in (0, 1))], final=True, no_replica=True)
     host.disks.commit(1)
     if written_to:
         host.epoch(2, written(0, 0, b"y" * 512, 2))
@@ -369,7 +369,7 @@ def test_volume_replaced_while_stopped_needs_full_sync(
     (message,) = caplog.messages
     assert str(host.directory / disk) in message
     assert "cannot be started from its disks" in message
-    host.disks.admit(3, ALL, final=True, alone=True)
+    host.disks.admit(3, ALL, final=True, no_replica=True)
     assert host.disks.synced_epoch == 3
 
 

@@ -63,7 +63,7 @@ class Secondary:
         self.disks.begin(INFO, 1, self.epoch, untouched=not former_primary, booted=former_primary)
 
     def send(self, offset: int, data: bytes, point: ResumePoint | None = None, *, final: bool = False) -> None:
-        self.disks.admit(self.epoch, [written(0, offset, data, self.epoch)], (), point, final=final, alone=True)
+        self.disks.admit(self.epoch, [written(0, offset, data, self.epoch)], (), point, final=final, no_replica=True)
         if final:
             self.disks.commit(self.epoch)
         assert self.disks.sync(), self.disks.sync_problem
@@ -125,7 +125,7 @@ def test_recover_with_an_acknowledged_epoch_unsynced_before_the_resync_restores_
     secondary: Secondary,
 ) -> None:
     secondary.protect()
-    secondary.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=True, alone=False)
+    secondary.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=True, no_replica=False)
     secondary.disks.commit(2)
     secondary.epoch = 3
     secondary.send(0, noise(1))
@@ -207,7 +207,7 @@ def test_undo_log_that_forgets_logged_sectors_still_restores_the_oldest_content(
     secondary.protect()
     for attempt in (1, 2, 3):
         secondary.send(0, noise(attempt))
-    secondary.disks.admit(2, [zeroed(0, 0, SIZE, 2)], final=False, alone=True)
+    secondary.disks.admit(2, [zeroed(0, 0, SIZE, 2)], final=False, no_replica=True)
     secondary.disks.sync()
     assert secondary.recover().consistent
     assert secondary.contains(OLD)
@@ -269,7 +269,7 @@ def test_resume_point_is_replaced_before_another_source_writes(secondary: Second
     """Otherwise the first source would skip regions that the second one has changed."""
     first, second = ResumePoint(1, (Span(1, 5),)), ResumePoint(2, (Span(1, 0),))
     secondary.protect()
-    secondary.disks.admit(2, [written(0, 0, noise(1), 2)], (), first, final=False, alone=True)
+    secondary.disks.admit(2, [written(0, 0, noise(1), 2)], (), first, final=False, no_replica=True)
     secondary.begin()
     with pytest.raises(JournalFullError):
         secondary.send(0, noise(2, 512), second)
@@ -283,28 +283,28 @@ def test_resume_point_is_replaced_before_another_source_writes(secondary: Second
     assert secondary.disks.synced_disks.resume == second
 
 
-@pytest.mark.parametrize("alone", [True, False])
+@pytest.mark.parametrize("no_replica", [True, False])
 def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_needs_them(
-    secondary: Secondary, alone: bool, monkeypatch: pytest.MonkeyPatch
+    secondary: Secondary, no_replica: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica, "RESYNC_BUFFER", 4096)
     secondary.protect()
     for part in range(3):
-        secondary.disks.admit(2, [written(0, part * 4096, noise(part, 4096), 2)], final=False, alone=alone)
-    assert secondary.status["state"] == ("inconsistent" if alone else "consistent")
+        secondary.disks.admit(2, [written(0, part * 4096, noise(part, 4096), 2)], final=False, no_replica=no_replica)
+    assert secondary.status["state"] == ("inconsistent" if no_replica else "consistent")
 
 
 def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: Secondary) -> None:
     """The guest's new write log does not recognize the resume point, and must not have to compare all regions."""
     disks, info = secondary.disks, replace(INFO, disks={"xvda": 4 * REGION_BYTES})
     disks.begin(info, 1, 1)
-    disks.admit(1, [zeroed(0, 0, 4 * REGION_BYTES)], final=True, alone=True)
+    disks.admit(1, [zeroed(0, 0, 4 * REGION_BYTES)], final=True, no_replica=True)
     disks.commit(1)
     disks.begin(info, 1, 2)
     assert disks.synced_disks is not None
     points = disks.synced_disks.baselines[0].points
-    disks.admit(2, [written(0, REGION_BYTES, noise(1, 512), 2)], final=False, alone=True)  # still fits the journal
-    disks.admit(2, [written(0, 3 * REGION_BYTES, noise(2), 2)], final=False, alone=True)
+    disks.admit(2, [written(0, REGION_BYTES, noise(1, 512), 2)], final=False, no_replica=True)  # still fits the journal
+    disks.admit(2, [written(0, 3 * REGION_BYTES, noise(2), 2)], final=False, no_replica=True)
     disks.sync()
     secondary.restart()
     secondary.disks.begin(info, 1, 3)
