@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 
 class TriggerThread:
-    """Polls eventfds on a dedicated thread, and reports each signal to the epoch loop."""
+    """Polls eventfds and FIFOs on a dedicated thread, and reports each signal to the epoch loop."""
 
     def __init__(
         self, signals: Mapping[int, Trigger], report: Callable[[CheckpointRequested | OSError], object]
     ) -> None:
-        """`signals` maps eventfds, which must stay open until close(), to their triggers. `report` is called with an
+        """`signals` maps descriptors, which must stay open until close(), to their triggers. `report` is called with an
         event for each signal, or with the error that has ended the thread.
         """
         self._signals = signals
@@ -50,7 +50,8 @@ class TriggerThread:
             while self._stop.fd not in (ready := dict(poll.poll())):
                 for fd in ready:
                     with contextlib.suppress(BlockingIOError):
-                        os.read(fd, 1 << 16)  # drains an eventfd or a pipe
+                        if not os.read(fd, 1 << 16):  # drains an eventfd or a FIFO
+                            raise OSError(f"the descriptor for the trigger {self._signals[fd]} is at end of file")
                         self._report(CheckpointRequested(self._signals[fd]))
         except OSError as error:
             self._report(error)

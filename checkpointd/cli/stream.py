@@ -16,7 +16,7 @@ from checkpointd.stream.convert import Converter
 from checkpointd.stream.libxl import LibxlHeader, LibxlType, XlHeader
 from checkpointd.stream.reader import BrokenStreamError, Content, Record, StreamReader
 from checkpointd.stream.records import PFN_MASK, DomainHeader, DomainType, ImageHeader, Layer, PageType, RecordType
-from checkpointd.stream.verify import Report, Shape, Verifier, verify
+from checkpointd.stream.verify import Shape, Verifier, VerifyReport, verify
 from checkpointd.stream.writer import encode
 from checkpointd.util.errors import StreamError
 
@@ -104,14 +104,14 @@ def run_verify(path: str, *, as_json: bool) -> int:
     return 0 if report.ok else StreamError.exit_code
 
 
-def print_findings(path: str, report: Report) -> None:
+def print_findings(path: str, report: VerifyReport) -> None:
     for finding in report.findings:
         print(f"{path}: {finding}", file=sys.stderr)
     if more := report.errors + report.notes - len(report.findings):
         print(f"{path}: and {more} more findings", file=sys.stderr)
 
 
-def summary(report: Report) -> dict[str, object]:
+def summary(report: VerifyReport) -> dict[str, object]:
     return {
         "ok": report.ok,
         "formats": report.formats,
@@ -119,7 +119,7 @@ def summary(report: Report) -> dict[str, object]:
         "domain": domain_name(report.domain_type),
         "shape": report.shape,
         "closed": report.closed,
-        "complete_epochs": report.whole_epochs,
+        "complete_epochs": report.complete_epochs,
         "records": report.records,
         "nbytes": report.nbytes,
         "errors": report.errors,
@@ -127,13 +127,13 @@ def summary(report: Report) -> dict[str, object]:
     }
 
 
-def sentence(report: Report) -> str:
+def sentence(report: VerifyReport) -> str:
     if not report.formats:
         return f"no stream, {report.nbytes} bytes"
     formats = " in ".join(reversed(report.formats))
     end = "closed by END" if report.closed else "not closed by END"
     if report.shape is Shape.CHECKPOINTED:
-        end = f"{report.whole_epochs} complete epochs, {end}"
+        end = f"{report.complete_epochs} complete epochs, {end}"
         if not report.closed and report.ok:
             end += " (the usual end of a checkpointed stream)"
     return (
@@ -273,10 +273,10 @@ def describe_pages(data: bodies.PageData) -> dict[str, object]:
         elif not omitted:
             runs[-1][1] = pfn
         last = pfn
-    types = {type_name(kind): count for kind, count in data.census().types.items()}
+    types = {type_name(kind): count for kind, count in data.count_pages().types.items()}
     return {
         "entries": len(data.words) // 8,
-        "pages": data.census().pages,
+        "pages": data.count_pages().pages,
         "types": types,
         "pfns": runs,
         **({"runs_omitted": omitted} if omitted else {}),

@@ -110,8 +110,7 @@ class SnapshotWriter:
     def seal(self) -> None:
         """Complete the epoch of the last take()."""
         arena = self._memory.arenas[0]
-        self._stream.tail(arena.context, arena.devices)
-        self._stream.end_epoch()
+        self._stream.end_epoch(arena.context, arena.devices)
         self._memory.dirty.complete_epoch(0)
 
     def end(self) -> None:
@@ -194,7 +193,7 @@ class SnapshotWriter:
                     self._stream.zero(frame.payload)
                     native.mark(self._sent, frame.payload)
                 case Kind.UNPOPULATED:
-                    self._stream.gone(frame.payload)
+                    self._stream.unpopulated(frame.payload)
 
 
 class CaptureFailedError(HypervisorError):

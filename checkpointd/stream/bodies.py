@@ -1,6 +1,6 @@
 """Packs and unpacks the bodies of libxc records: a dataclass for each, with `pack() -> bytes` and `unpack(body)`.
 
-unpack() raises StreamError if the body's size makes no sense; rules.py judges the content. Reserved fields are not
+unpack() raises StreamError if the body's size is impossible; rules.py checks the content. Reserved fields are not
 kept: receivers ignore them, and senders write 0. Source: Xen, docs/specs/libxc-migration-stream.pandoc, revision 3.
 """
 
@@ -35,7 +35,7 @@ class Body(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Opaque:
-    """A body that only the hypervisor understands (HVM_CONTEXT, SHARED_INFO), or an empty one."""
+    """A body that only the hypervisor interprets (HVM_CONTEXT, SHARED_INFO), or an empty one."""
 
     data: bytes = b""
 
@@ -85,9 +85,7 @@ class P2mFrames:
 
 @dataclass(frozen=True, slots=True)
 class Vcpu:
-    """X86_PV_VCPU_BASIC, _EXTENDED, _XSAVE and _MSRS: the number of a vcpu, and state that only the hypervisor
-    understands.
-    """
+    """X86_PV_VCPU_BASIC, _EXTENDED, _XSAVE and _MSRS: a vcpu's number and its opaque state."""
 
     vcpu_id: int
     data: bytes
@@ -135,7 +133,7 @@ class HvmParams:
         count, _ = _head(body, 16, "HVM_PARAMS")
         words = _words(body, "HVM_PARAMS")
         if 2 * count != len(words):
-            raise StreamError(f"HVM_PARAMS announces {count} parameters, holds {len(words) // 2}")
+            raise StreamError(f"HVM_PARAMS declares {count} parameters but contains {len(words) // 2}")
         return cls(tuple(zip(words[::2], words[1::2], strict=True)))
 
 
@@ -203,15 +201,15 @@ class PageData:
         count, _ = _head(body, 1, "PAGE_DATA")
         view = memoryview(body)
         if len(view) < 8 + 8 * count:
-            raise StreamError(f"PAGE_DATA announces {count} entries, too short to hold them")
+            raise StreamError(f"PAGE_DATA declares {count} entries but is too short for them")
         data = cls(view[8 : 8 + 8 * count], view[8 + 8 * count :])
-        wanted = data.census().pages * PAGE_SIZE
+        wanted = data.count_pages().pages * PAGE_SIZE
         if len(data.pages) != wanted:
-            raise StreamError(f"PAGE_DATA holds {len(data.pages)} bytes of pages, its entries want {wanted}")
+            raise StreamError(f"PAGE_DATA has {len(data.pages)} bytes of pages, but its entries need {wanted}")
         return data
 
-    def census(self) -> Census:
-        return census(self.words)
+    def count_pages(self) -> PageCounts:
+        return count_pages(self.words)
 
     def __iter__(self) -> Iterator[tuple[int, int, memoryview | None]]:
         """Yield (pfn, type, page) for each word, in order. `page` is a view, or None if the type has no data."""
@@ -226,7 +224,7 @@ class PageData:
 
 
 @dataclass(frozen=True, slots=True)
-class Census:
+class PageCounts:
     """How many entries of each type a run of pfn words holds."""
 
     types: dict[int, int]  # type (0-15) -> number of entries; only the types that occur
@@ -238,12 +236,10 @@ class Census:
         return sum(count for kind, count in self.types.items() if kind in TYPES_WITH_DATA)
 
 
-def census(words: memoryview) -> Census:
-    """Count entries by type without making a Python integer of each word (a record may hold 16
-    million).
+def count_pages(words: memoryview) -> PageCounts:
+    """Count entries by type without creating a Python integer per word: a record may have 16 million.
 
-    A word is little endian, so its byte 7 is type and reserved bits 59-56, the upper half of
-    byte 6 is the reserved bits 55-52.
+    Words are little endian. Byte 7 has the type and reserved bits 59-56, and the upper half of byte 6 has bits 55-52.
     """
     top = words[7::8].tobytes()
     types = {kind: count for kind in range(16) if (count := top.count(kind << 4))}
@@ -252,7 +248,7 @@ def census(words: memoryview) -> Census:
         types = {}
         for byte in top:
             types[byte >> 4] = types.get(byte >> 4, 0) + 1
-    return Census(types, bool(strays) or max(words[6::8].tobytes(), default=0) > 0x0F)
+    return PageCounts(types, bool(strays) or max(words[6::8].tobytes(), default=0) > 0x0F)
 
 
 def iter_words(words: BytesLike) -> Iterator[int]:
@@ -261,15 +257,15 @@ def iter_words(words: BytesLike) -> Iterator[int]:
 
 
 def words_of(record: BytesLike) -> memoryview:
-    """Return the pfn words of a whole PAGE_DATA record that was checked."""
+    """Return the pfn words of a complete, validated PAGE_DATA record."""
     view = memoryview(record).cast("B")
-    first = 2 * RECORD_HEADER.size  # behind the record's header, and the count and what is reserved beside it
+    first = 2 * RECORD_HEADER.size  # after the record header, the count and the reserved field
     (count,) = struct.unpack_from("<I", view, RECORD_HEADER.size)
     return view[first : first + count * 8]
 
 
 def page_data_head(words: BytesLike | Sequence[int]) -> bytes:
-    """Make the head of a PAGE_DATA body, before its pages: count, reserved, pfn words."""
+    """Return the start of a PAGE_DATA body: count, reserved field and pfn words."""
     if not isinstance(words, (bytes, bytearray, memoryview)):
         words = struct.pack(f"<{len(words)}Q", *words)
     return RECORD_HEADER.pack(len(words) // 8, 0) + bytes(words)

@@ -2,7 +2,7 @@
 
 Version 3 added STATIC_DATA_END and the two policy records. A conversion to version 2 leaves them out: the receiver then
 derives the CPUID policy from the domain's configuration, as it did before Xen 4.14. A conversion to version 3 puts
-STATIC_DATA_END behind the last static record, where a receiver of version 3 infers it in a stream of version 2.
+STATIC_DATA_END after the last static record, where a receiver of version 3 infers it in a stream of version 2.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 class Converter:
     """Converts one stream: convert() takes each header and record in order, and yields what to write in its place. The
-    stream must be faultless.
+    stream must be valid.
     """
 
     def __init__(self, version: int | None) -> None:

@@ -1,4 +1,4 @@
-"""Reads streams from files in bounded pieces, also through zstd, and replaces a file only by a whole one."""
+"""Reads stream files in bounded chunks, with optional zstd compression, and replaces files atomically."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from checkpointd.stream.writer import Sink
 
 _CHUNK = 1 << 20  # bytes of one read
-# Bytes of compressed data that zstd gets at once. Four of them can mean 128 KiB (a block of one repeated byte), so one
-# call returns at most 32 MiB, even for a malicious file.
+# Compressed bytes per zstd call. Four bytes can expand to 128 KiB (a block of one repeated byte), so one call returns
+# at most 32 MiB, even for a malicious file.
 _ZSTD_CHUNK = 1 << 10
-# Bytes of its own output that zstd may keep: the most that `zstd -d` allows by default.
+# The largest decompression window, which is the default limit of `zstd -d`.
 _ZSTD_WINDOW = 128 << 20
 _ZSTD_LEVEL = 3  # zstd's own default
 
@@ -29,7 +29,7 @@ _ZSTD_LEVEL = 3  # zstd's own default
 def read_chunks(path: str) -> Iterator[bytes]:
     """Yield the content of `path` in pieces. `-` is standard input; a file whose name ends in .zst is decompressed.
 
-    Raises UsageError if it cannot be opened, StreamError if it cannot be read or is no whole .zst.
+    Raises UsageError if it cannot be opened, StreamError if it cannot be read or decompressed.
     """
     try:
         with contextlib.ExitStack() as stack:
@@ -49,8 +49,8 @@ def _open(path: str) -> BinaryIO:
 
 
 def _decompressed(pieces: Iterator[bytes], path: str) -> Iterator[bytes]:
-    """Decompress frame after frame until the input ends. A frame that is cut off is an error."""
-    import zstandard  # here: only those who read .zst pay for it
+    """Decompress frames until the input ends. A truncated frame is an error."""
+    import zstandard  # imported lazily, for startup time
 
     decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW)
     frame = None
@@ -66,14 +66,14 @@ def _decompressed(pieces: Iterator[bytes], path: str) -> Iterator[bytes]:
                     if frame.eof:
                         rest, frame = frame.unused_data, None
     except zstandard.ZstdError as error:
-        if "too much memory" in str(error):  # libzstd's own words for a window beyond the limit
+        if "too much memory" in str(error):  # libzstd's message for a window over the limit
             raise StreamError(
-                f"{path}: its compression needs more than {_ZSTD_WINDOW >> 20} MiB to undo: "
-                "`zstd -d --long=31` unpacks it"
+                f"{path}: decompression needs more than {_ZSTD_WINDOW >> 20} MiB of memory. "
+                "Unpack the file with `zstd -d --long=31`"
             ) from error
         raise StreamError(f"{path}: not zstd, or damaged: {error}") from error
     if frame is not None:
-        raise StreamError(f"{path}: the compressed file is cut off; its last frame is not whole")
+        raise StreamError(f"{path}: the compressed file is truncated")
 
 
 @contextlib.contextmanager
@@ -82,7 +82,7 @@ def replacing(path: str) -> Iterator[Sink]:
     error.
 
     The new content is on stable storage before it gets the name. A new file is readable by its owner only, because it
-    may hold a guest's memory; an existing one keeps its mode. `-` is standard output, where nothing can be taken back.
+    may hold a guest's memory; an existing one keeps its mode. `-` is standard output, which cannot be rolled back.
     If the name ends in .zst, the content is compressed.
     """
     if path == "-":
@@ -118,7 +118,7 @@ def _compressed(file: BinaryIO, path: str) -> Iterator[Sink]:
     if not path.endswith(".zst"):
         yield file
         return
-    import zstandard  # here: only those who write .zst pay for it
+    import zstandard  # imported lazily, for startup time
 
     compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, write_checksum=True)
     with compressor.stream_writer(file, closefd=False) as writer:
@@ -133,6 +133,6 @@ def _mode_of(path: str) -> int:
     except OSError as error:
         raise UsageError(f"{path}: cannot be written: {error.strerror}") from error
     if not stat.S_ISREG(found.st_mode):
-        # Renaming would put a file in the place of the device or pipe.
-        raise UsageError(f"{path}: is not a regular file; use - and redirect standard output")
+        # The rename would replace the device or pipe.
+        raise UsageError(f"{path}: is not a regular file. Use - and redirect standard output")
     return stat.S_IMODE(found.st_mode)

@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Image:
+class ImageMetadata:
     """The parts of an image other than its pages."""
 
     static: bytes  # headers, static records, STATIC_DATA_END, as write_image() took them
-    tail: bytes  # all other records except PAGE_DATA and END, whole and padded
-    entries: int  # how many pfn words the image has; a pfn that comes again counts again
+    tail: bytes  # all other records except PAGE_DATA and END, complete and padded
+    entries: int  # number of pfn words, including repeated pfns
 
 
-def read_image(path: str | Path, on_page: Callable[[int, int, memoryview | None], None]) -> Image:
+def read_image(path: str | Path, on_page: Callable[[int, int, memoryview | None], None]) -> ImageMetadata:
     """Read an image: call on_page(pfn, type, page) for each page, in stream order, and return the rest. `page` is None
     if pages of this type have no data.
 
-    If a pfn comes again, its later page is the valid one. Raises StreamError if the file is anything but a whole,
-    faultless, plain libxc stream; the pages that on_page has got by then must not be used.
+    If a pfn is repeated, its last page is valid. Raises StreamError unless the file is a complete, valid, plain libxc
+    stream. The pages passed to on_page must then be discarded.
     """
     reader, verifier = StreamReader(), Verifier()
     static, tail = bytearray(), bytearray()
@@ -61,5 +61,5 @@ def read_image(path: str | Path, on_page: Callable[[int, int, memoryview | None]
         raise StreamError(f"{path}: {report.findings[-1]}")
     if report.formats != [Layer.LIBXC] or report.shape is not Shape.PLAIN:
         formats = " in ".join(reversed(report.formats))
-        raise StreamError(f"{path}: no plain libxc image, but a {report.shape} stream, {formats}")
-    return Image(bytes(static), bytes(tail), entries)
+        raise StreamError(f"{path}: not a plain libxc image, but a {report.shape} stream ({formats})")
+    return ImageMetadata(bytes(static), bytes(tail), entries)

@@ -1,9 +1,8 @@
 """The framing around a libxc stream: libxl's records, and xl's file header.
 
-Sources: Xen, docs/specs/libxl-migration-stream.pandoc, revision 2, and xl.h for the file header,
-which has no spec. A libxl stream is a header, then records framed like libxc's own; the record
-LIBXC_CONTEXT is followed by a whole libxc stream. Under Remus the two layers take turns: see
-reader.py.
+Sources: Xen, docs/specs/libxl-migration-stream.pandoc, revision 2, and xl.h for the file header, which has no spec. A
+libxl stream is a header followed by records that are framed like libxc's. LIBXC_CONTEXT is followed by a complete libxc
+stream. Under Remus the two layers alternate: see reader.py.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ if TYPE_CHECKING:
 
 LIBXL_IDENT = b"LibxlFmt"
 LIBXL_VERSION = 2
-LIBXL_OPTION_BE = 1  # bit 0: big endian; no receiver takes it
-LIBXL_OPTION_LEGACY = 2  # bit 1: made by the converter of older streams
+LIBXL_OPTION_BE = 1  # bit 0: big endian; no receiver accepts it
+LIBXL_OPTION_LEGACY = 2  # bit 1: converted from a legacy stream
 
 
 class LibxlType(IntEnum):
@@ -137,7 +136,7 @@ class XlHeader:
 
     @classmethod
     def with_config(cls, config: str) -> Self:
-        """Return the header that today's xl would write; `config` is the domain's configuration as JSON."""
+        """Return the header that current versions of xl write; `config` is the domain's configuration as JSON."""
         text = config.encode() + b"\0"
         return cls(XL_FLAGS_KNOWN, 0, struct.pack("<I", len(text)) + text)
 
@@ -148,11 +147,11 @@ class XlHeader:
         (length,) = struct.unpack_from("<I", self.optional_data)
         text = self.optional_data[4:]
         if length != len(text):
-            raise StreamError(f"the configuration announces {length} bytes, has {len(text)}")
+            raise StreamError(f"the configuration declares {length} bytes but has {len(text)}")
         if not text.endswith(b"\0"):
             raise StreamError("the configuration does not end with a NUL")
         try:
             parsed: object = json.loads(text[:-1])
         except (ValueError, RecursionError) as error:
-            raise StreamError(f"the configuration is no JSON: {error}") from None
+            raise StreamError(f"the configuration is not valid JSON: {error}") from None
         return parsed

@@ -5,8 +5,8 @@
         for event in reader.feed(chunk): ...
     reader.finish()
 
-The first bytes tell the format. Under libxl the layers take turns. Only the order of records tells which layer a record
-belongs to:
+The first bytes identify the format. Under libxl the layers alternate, and only the order of records determines a
+record's layer:
 
     libxl header, LIBXC_CONTEXT,
       libxc headers, libxc records ... CHECKPOINT          epoch 1
@@ -14,12 +14,10 @@ belongs to:
       libxc records ... CHECKPOINT                         epoch 2: no header, no LIBXC_CONTEXT
     [EMULATOR_XENSTORE_DATA] [EMULATOR_CONTEXT] CHECKPOINT_END ...
 
-with libxc's END in the place of CHECKPOINT, and libxl's END behind it, if the stream is closed at
-all.
+A closed stream has libxc's END in place of the last CHECKPOINT, followed by libxl's END.
 
-The reader checks only what it needs to find the next record; verify.py judges whether the stream is *right*. The reader
-holds one record at most, takes no memory for bytes that have not come, and refuses a length above RECORD_MAX before it
-reads on.
+The reader checks only what it needs to find the next record; verify.py checks validity. It buffers at most one record,
+allocates memory only for bytes that have arrived, and rejects a length above RECORD_MAX before reading further.
 """
 
 from __future__ import annotations
@@ -59,16 +57,16 @@ from checkpointd.util.errors import StreamError
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator
 
-# A CHECKPOINT_STATE of COLO may stand where the next epoch's first libxc record is expected. No
-# libxc record looks like it: libxc's type 5 (X86_PV_VCPU_EXTENDED) has at least 8 bytes.
+# COLO may put a CHECKPOINT_STATE where the next epoch's first libxc record is expected. This is unambiguous: a libxc
+# record of type 5 (X86_PV_VCPU_EXTENDED) has at least 8 bytes.
 _COLO_STATE = RECORD_HEADER.pack(LibxlType.CHECKPOINT_STATE, 4)
 
-# Files that people take for a stream, by their first bytes, and what helps.
-STRANGERS = {
-    b"libvirt-": "this is a file of `virsh save`: `virsh restore` starts it",
-    b"LibvirtQ": "this is a file of `virsh save` of a QEMU guest: `virsh restore` starts it",
-    b"\x28\xb5\x2f\xfd": "this is compressed by zstd: `zstd -d` unpacks it",
-    b"\x1f\x8b": "this is compressed by gzip: `gunzip` unpacks it",
+# The magic numbers of files that are commonly mistaken for a stream.
+FOREIGN_FORMATS = {
+    b"libvirt-": "this file was written by `virsh save`. Use `virsh restore`",
+    b"LibvirtQ": "this file was written by `virsh save` for a QEMU guest. Use `virsh restore`",
+    b"\x28\xb5\x2f\xfd": "this file is compressed with zstd. Unpack it with `zstd -d`",
+    b"\x1f\x8b": "this file is compressed with gzip. Unpack it with `gunzip`",
 }
 
 
@@ -79,8 +77,8 @@ class Position:
     offset: int  # bytes from the beginning of the (uncompressed) stream
     layer: Layer | None  # None: the format is not known yet
     record: int  # number within its layer, from 1; 0: a header
-    epoch: int  # from 1; grows behind CHECKPOINT, under libxl behind CHECKPOINT_END
-    name: str  # of the header or record, for a person
+    epoch: int  # from 1; grows after CHECKPOINT, under libxl after CHECKPOINT_END
+    name: str  # of the header or record, for messages
 
     def __str__(self) -> str:
         if self.layer is None:
@@ -109,7 +107,7 @@ class StreamEvent:
 
 
 class BrokenStreamError(StreamError):
-    """The reader cannot read any further: `what` is wrong at `position`."""
+    """Parsing cannot continue. `what` describes the error at `position`."""
 
     def __init__(self, position: Position, what: str) -> None:
         super().__init__(f"{position}: {what}")
@@ -124,13 +122,13 @@ Grammar: TypeAlias = "Generator[int, bytearray, None]"
 class StreamReader:
     def __init__(self) -> None:
         self.ended = False  # the outermost END has been read
-        self.trailing = 0  # bytes that came behind that END
+        self.trailing = 0  # bytes that came after that END
         self._consumed = 0  # bytes given to the grammar
         self._records = {Layer.LIBXL: 0, Layer.LIBXC: 0}
         self._epoch = 1
         self._events: list[StreamEvent] = []
         self._error: BrokenStreamError | None = None
-        self._held = bytearray()
+        self._buffer = bytearray()
         self._mark(None, "its first bytes")
         self._grammar = self._stream()
         self._need = next(self._grammar)
@@ -142,8 +140,8 @@ class StreamReader:
 
     @property
     def offset(self) -> int:
-        """How many bytes feed() has taken so far, without those behind the stream's end."""
-        return self._consumed + len(self._held)
+        """How many bytes feed() has taken so far, without those after the stream's end."""
+        return self._consumed + len(self._buffer)
 
     @property
     def between_records(self) -> bool:
@@ -159,36 +157,34 @@ class StreamReader:
             raise self._error
         view = memoryview(data)
         while view and not self.ended:
-            # Appending, not allocating the announced length: eight bytes must not cost 128 MiB.
-            take = view[: self._need - len(self._held)]
-            self._held += take
+            # Append instead of preallocating: an 8-byte header must not cost 128 MiB.
+            take = view[: self._need - len(self._buffer)]
+            self._buffer += take
             view = view[len(take) :]
-            if len(self._held) == self._need:
+            if len(self._buffer) == self._need:
                 self._step()
                 yield from self._events
                 self._events.clear()
         self.trailing += len(view)
 
     def finish(self) -> None:
-        """Say that no more bytes come. Raises BrokenStreamError if the stream is empty, or ends within a header or
-        record.
-        """
+        """Signal the end of input. Raises BrokenStreamError if the stream is empty or truncated."""
         if self._error is not None:
             raise self._error
         if self.ended or (self.between_records and self._consumed):
             return
         if not self.offset:
             raise self._broken("the stream is empty")
-        missing = self._need - len(self._held)
+        missing = self._need - len(self._buffer)
         raise self._broken(
-            f"the stream is cut off here: it ends at byte {self.offset}, with at least {missing} bytes of this missing"
+            f"the stream is truncated: it ends at byte {self.offset}, with at least {missing} bytes missing"
         )
 
     def _step(self) -> None:
-        held, self._held = self._held, bytearray()
-        self._consumed += len(held)
+        buffer, self._buffer = self._buffer, bytearray()
+        self._consumed += len(buffer)
         try:
-            self._need = self._grammar.send(held)
+            self._need = self._grammar.send(buffer)
         except StopIteration:
             self.ended = True
         except BrokenStreamError as error:
@@ -209,12 +205,12 @@ class StreamReader:
             yield from self._libxc_headers(ident)
             while (yield from self._libxc_records()):
                 self._epoch += 1
-        elif strange := next((text for start, text in STRANGERS.items() if ident.startswith(start)), None):
-            raise self._broken(strange)
+        elif foreign := next((text for start, text in FOREIGN_FORMATS.items() if ident.startswith(start)), None):
+            raise self._broken(foreign)
         else:
             raise self._broken(
-                f"{bytes(ident).hex()} begins no stream of xl, libxl or libxc of version 2 or 3"
-                " (older streams must be converted with Xen's convert-legacy-stream first)"
+                f"not an xl, libxl or libxc stream of version 2 or 3 (it starts with {bytes(ident).hex()}). "
+                "Convert legacy streams with Xen's convert-legacy-stream"
             )
 
     def _xl_header(self, start: bytearray) -> Grammar:
@@ -224,7 +220,7 @@ class StreamReader:
             raise self._broken("the file header of xl is damaged")
         byteorder, mandatory, optional, length = XlHeader.FORMAT.unpack((yield XlHeader.FORMAT.size))
         if byteorder == XL_BYTEORDER_FOREIGN:
-            raise self._broken("saved on a big-endian machine; no Xen host here can restore it")
+            raise self._broken("the file was saved on a big-endian machine, which is not supported")
         if byteorder != XL_BYTEORDER:
             raise self._broken(f"byte order mark {byteorder:#010x} instead of {XL_BYTEORDER:#010x}")
         if length > XL_CONFIG_MAX:
@@ -236,12 +232,12 @@ class StreamReader:
         self._mark(Layer.LIBXL, "header", back=len(start))
         header = LibxlHeader.unpack(start + (yield LibxlHeader.FORMAT.size - len(start)))
         if header.version != LIBXL_VERSION:
-            raise self._broken(f"version {header.version} is unknown; there is only 2")
+            raise self._broken(f"version {header.version} is unknown; only version 2 is supported")
         if header.options & LIBXL_OPTION_BE:
-            raise self._broken("option bit 0 says big endian; every receiver refuses that")
+            raise self._broken("option bit 0 (big endian) is set, which no receiver accepts")
         self._emit(header)
 
-        libxc_open = False  # the libxc stream has begun and has not had its END: it goes on behind CHECKPOINT_END
+        libxc_open = False  # the libxc stream has not ended, and continues after CHECKPOINT_END
         while True:
             head = yield from self._record_head(Layer.LIBXL)
             record = yield from self._record(Layer.LIBXL, head)
@@ -260,17 +256,17 @@ class StreamReader:
         self._mark(Layer.LIBXC, "image header", back=len(start))
         image = ImageHeader.unpack(start + (yield ImageHeader.FORMAT.size - len(start)))
         if image.marker != IMAGE_MARKER or image.ident != IMAGE_ID:
-            raise self._broken("no image header: it begins with 8 bytes of 0xff and 'XENF'")
+            raise self._broken("no image header: expected 8 bytes of 0xff and 'XENF'")
         if image.version not in (2, 3):
-            raise self._broken(f"version {image.version} is unknown; there are 2 and 3")
+            raise self._broken(f"version {image.version} is unknown; versions 2 and 3 are supported")
         if image.options & IMAGE_OPTION_BE:
-            raise self._broken("option bit 0 says big endian; every receiver refuses that")
+            raise self._broken("option bit 0 (big endian) is set, which no receiver accepts")
         self._emit(image)
         self._mark(Layer.LIBXC, "domain header")
         self._emit(DomainHeader.unpack((yield DomainHeader.FORMAT.size)))
 
     def _libxc_records(self, *, colo: bool = False) -> Generator[int, bytearray, bool]:
-        """Read records up to the next CHECKPOINT or END. Returns True for CHECKPOINT, behind which more may come."""
+        """Read records up to the next CHECKPOINT or END. Returns True for CHECKPOINT, after which more may come."""
         head = yield from self._record_head(Layer.LIBXC)
         while colo and head == _COLO_STATE:
             self._mark_record(Layer.LIBXL, "CHECKPOINT_STATE", back=len(head))
@@ -291,19 +287,19 @@ class StreamReader:
         name = type_name(record_type) if layer is Layer.LIBXC else libxl_type_name(record_type)
         self._mark_record(layer, name, back=len(head))
         if head == IMAGE_MARKER:
-            raise self._broken("an image header where a record should begin: headers come once, not in every epoch")
+            raise self._broken("an image header where a record should begin: headers occur once, not in every epoch")
         if head == XL_MAGIC[:8]:
-            raise self._broken("here begins another file of xl: two were put into one")
+            raise self._broken("another xl file starts here: two files were concatenated")
         if length > RECORD_MAX:
-            raise self._broken(f"announces {length} bytes; the limit is {RECORD_MAX}")
+            raise self._broken(f"declares {length} bytes; the limit is {RECORD_MAX}")
         padded = length + padding_of(length)
-        held = memoryview((yield padded) if padded else b"").toreadonly()
-        record = Record(layer, record_type, held[:length], bytes(held[length:]))
+        buffer = memoryview((yield padded) if padded else b"").toreadonly()
+        record = Record(layer, record_type, buffer[:length], bytes(buffer[length:]))
         self._emit(record)
         self._records[layer] += 1
         return record
 
-    # -- where we are -----------------------------------------------------------------------------
+    # -- position -----------------------------------------------------------------------------------
 
     def _mark(self, layer: Layer | None, name: str, record: int = 0, back: int = 0) -> None:
         """Set the position to the header or record that is read now, which began `back` bytes ago."""

@@ -1,9 +1,8 @@
 """Records of the libxc migration stream, versions 2 and 3: types, limits, headers.
 
-Source: Xen, docs/specs/libxc-migration-stream.pandoc, revision 3; where spec and code differ, the
-code (tools/libs/guest/xg_sr_*). All integers are little endian but those of the image header,
-which are always big endian. A record is `u32 type, u32 length, body, 0-7 zero octets`, padded to 8
-in all; `length` is the body's alone. docs/reference/stream.md has the tables.
+Source: Xen, docs/specs/libxc-migration-stream.pandoc, revision 3; where spec and code differ, the code
+(tools/libs/guest/xg_sr_*). Integers are little endian, except in the image header. A record is `u32 type, u32 length,
+body`, zero-padded to a multiple of 8 bytes. `length` covers only the body. See docs/reference/stream.md.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ from checkpointd.util.errors import StreamError
 
 BytesLike = bytes | bytearray | memoryview
 
-PAGE_SIZE = 4096  # bytes: page_shift 12 is the only one a receiver takes
+PAGE_SIZE = 4096  # bytes: page_shift 12 is the only one a receiver accepts
 PAGE_SHIFT = 12
 
-# Most bytes of one body. Xen's reader compares the length without padding, its writer the one with padding; both agree
-# at this value, a multiple of 8. Our reader takes no more memory than this.
+# Maximum body size. Xen's reader compares the length without padding, and its writer the length with padding. They
+# agree at this value, which is a multiple of 8. It also bounds StreamReader's memory.
 RECORD_MAX = 128 << 20
 
-# Entries of one PAGE_DATA record: Xen's sender never makes more, and its receiver's superpage
-# logic wants chunks of 4 MiB.
+# Entries per PAGE_DATA record. Xen's sender never exceeds this, and its receiver's superpage logic expects 4 MiB
+# chunks.
 BATCH_MAX = 1024
 
-OPTIONAL = 1 << 31  # bit of the type: a receiver that does not know the record skips it
+OPTIONAL = 1 << 31  # type bit: a receiver skips the record if its type is unknown
 
 
 class Layer(StrEnum):
@@ -111,7 +110,7 @@ def padding_of(length: int) -> int:
 
 IMAGE_MARKER = b"\xff" * 8
 IMAGE_ID = 0x58454E46  # "XENF"
-IMAGE_OPTION_BE = 1  # bit 0: the rest of the stream is big endian; no receiver takes it
+IMAGE_OPTION_BE = 1  # bit 0: the rest of the stream is big endian; no receiver accepts it
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,9 +161,9 @@ RECORD_HEADER = struct.Struct("<II")  # type, length
 
 
 def split_records(buffer: BytesLike) -> list[tuple[int, memoryview]]:
-    """Split a buffer of whole, padded records, such as the tail of an epoch, into pairs (type, view of the body).
+    """Split a buffer of complete, padded records, such as the tail of an epoch, into pairs (type, view of the body).
 
-    Raises StreamError, which names the faulty byte, if the buffer holds anything but whole records.
+    Raises StreamError, which names the faulty byte, if the buffer contains anything else.
     """
     view = memoryview(buffer).toreadonly()
     found = []

@@ -2,22 +2,21 @@
 
     stream = RemusStream(write)
     stream.begin(config, static_records)
-    stream.pages(record); stream.zero(words); stream.gone(words)   # any number, in any order
-    stream.tail(context, devices)
-    stream.end_epoch()                # the epoch is whole; the next one's pages may follow
+    stream.pages(record); stream.zero(words); stream.unpopulated(words)   # any number, in any order
+    stream.end_epoch(context, devices)    # the next epoch's pages may follow
     ...
-    stream.end(context, devices)      # or instead of the one epoch: a plain image, and closed
+    stream.end(context, devices)          # or, instead of any epoch: a plain, closed image
 
     xl header with the configuration, libxl header, LIBXC_CONTEXT,
       static records, { PAGE_DATA ..., context, CHECKPOINT } devices CHECKPOINT_END ...      checkpointed
       static records, PAGE_DATA ..., context, END, devices, libxl's END                      plain
 
-*context* stands for the tail records of an epoch. *devices* is the state of the guest's device model, a whole record
-EMULATOR_CONTEXT, which only some guests have.
+*context* stands for the tail records of an epoch. *devices* is the state of the guest's device model, a complete
+EMULATOR_CONTEXT record, which only some guests have.
 
-`xl restore` takes the plain form from a file. `xl migrate-receive -r` takes the other from a pipe, and commits an epoch
-at its CHECKPOINT_END. This module does no I/O and copies no page: it passes parts to `write`, one after the other.
-Sources: those of writer.py and libxl.py.
+`xl restore` reads the plain form from a file. `xl migrate-receive -r` reads the checkpointed form from a pipe, and
+commits an epoch at its CHECKPOINT_END. This module does no I/O and copies no page: it passes chunks to `write` in
+order. Sources: those of writer.py and libxl.py.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ CHECKPOINT_END = record(LibxlType.CHECKPOINT_END)
 
 
 def seal(devices: BytesLike) -> bytes:
-    """Return the records that end an epoch. A pipe to xl must get all of them or none: xl spins for ever if its input
+    """Return the records that end an epoch. A pipe to xl must get all of them or none: xl loops forever if its input
     ends between them (Xen 4.17 to 4.20).
     """
     return b"".join((CHECKPOINT, devices, CHECKPOINT_END))
@@ -51,8 +50,7 @@ def seal(devices: BytesLike) -> bytes:
 class RemusStream:
     """Writes one domain's stream, framed as xl reads it.
 
-    The receiver takes only whole epochs (invariant 2): an epoch counts once its CHECKPOINT_END has come. So that record
-    is written last, and alone: whoever writes to a disk can sync the rest before. PAGE_DATA records have at most
+    The receiver commits only complete epochs (invariant 2), at their CHECKPOINT_END. PAGE_DATA records have at most
     BATCH_MAX entries. No record is optional, because a receiver that buffers an epoch fails on optional ones.
     """
 
@@ -62,8 +60,8 @@ class RemusStream:
 
     def begin(self, config: str, static_records: BytesLike) -> None:
         """Write the headers. `config`: the domain's configuration, as JSON; `static_records`: image and domain header,
-        static records, STATIC_DATA_END. Raises StreamError, before anything is written, if the static records would
-        spoil the stream.
+        static records, STATIC_DATA_END. Raises StreamError, before anything is written, if the static records are
+        invalid.
         """
         check_static(static_records)
         xl = XlHeader.with_config(config).pack()
@@ -71,7 +69,7 @@ class RemusStream:
         self._write(b"".join((xl, libxl, static_records)))
 
     def pages(self, page_data: BytesLike) -> None:
-        """Write a whole PAGE_DATA record as it was staged."""
+        """Write a complete PAGE_DATA record as it was staged."""
         kind, _ = RECORD_HEADER.unpack_from(page_data)
         count, _ = RECORD_HEADER.unpack_from(page_data, RECORD_HEADER.size)
         if kind != RecordType.PAGE_DATA or not 0 < count <= BATCH_MAX:
@@ -87,30 +85,26 @@ class RemusStream:
             self._write(_head(batch, nbytes))
             self._write(ZEROS[:nbytes])
 
-    def gone(self, words: BytesLike) -> None:
+    def unpopulated(self, words: BytesLike) -> None:
         """Write pfns without memory, as words of the types XTAB and BROKEN. A receiver of Xen keeps the page that it
         has for such a pfn; the guest cannot reach it.
         """
         for batch in _batches(words, BATCH_MAX):
             self._write(_head(batch, 0))
 
-    def tail(self, context: BytesLike, devices: BytesLike = b"") -> None:
-        """Write all that ends an epoch except its last record."""
+    def end_epoch(self, context: BytesLike, devices: BytesLike = b"") -> None:
+        """Write the records that complete an epoch."""
         check_tail(context)
-        self._write(b"".join((context, CHECKPOINT, devices)))
-
-    def end_epoch(self) -> None:
-        """Mark the epoch as whole: write CHECKPOINT_END."""
-        self._write(CHECKPOINT_END)
+        self._write(b"".join((context, seal(devices))))
 
     def end(self, context: BytesLike, devices: BytesLike = b"") -> None:
-        """Write what ends a plain image, and the END records, which close the stream."""
+        """Write the tail of a plain image, and the END records that close the stream."""
         check_tail(context)
         self._write(b"".join((context, record(RecordType.END), devices, record(LibxlType.END))))
 
 
 def _head(words: memoryview, page_bytes: int) -> bytes:
-    """Make the head of a PAGE_DATA record, before its pages. Its length is a multiple of 8."""
+    """Return the start of a PAGE_DATA record, up to its pages. Its length is a multiple of 8."""
     body = page_data_head(words)
     return record_header(RecordType.PAGE_DATA, len(body) + page_bytes) + body
 

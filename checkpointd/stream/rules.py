@@ -1,7 +1,7 @@
-"""Checks each header and each record of a stream alone. (verify.py checks their order.)
+"""Validates individual headers and records. verify.py checks their order.
 
-Each rule yields faults, each with a Severity. ERROR: some receiver of Xen refuses or misreads the record, or Xen's
-specification forbids it. NOTE: receivers take the record, but no sender of today makes it.
+Each rule yields findings with a Severity. ERROR: a Xen receiver rejects or misreads the record, or Xen's specification
+forbids it. NOTE: receivers accept the record, but no current sender produces it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import struct
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from checkpointd.stream.bodies import census
+from checkpointd.stream.bodies import count_pages
 from checkpointd.stream.libxl import (
     LIBXL_OPTION_LEGACY,
     XL_FLAG_JSON,
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 # guest width (bytes of a word) -> exact size of vcpu_guest_context in bytes
 _VCPU_CONTEXT = {4: 2800, 8: 5168}
-_EXTENDED_MAX = 128  # bytes of xen_domctl_ext_vcpucontext behind the sub-header
+_EXTENDED_MAX = 128  # bytes of xen_domctl_ext_vcpucontext after the sub-header
 _XSAVE_MIN = 16  # bytes: xfeature_mask and size
 _MSR_SIZE = 16  # bytes of xen_domctl_vcpu_msr
 _CPUID_LEAF_SIZE = 24  # bytes of xen_cpuid_leaf
@@ -78,13 +78,13 @@ def header_faults(header: XlHeader | LibxlHeader | ImageHeader | DomainHeader) -
                 yield ERROR, f"reserved fields are not zero: {reserved}"
         case DomainHeader():
             if header.type not in tuple(DomainType):
-                yield ERROR, f"domain type {header.type} is unknown; there are 1 (PV) and 2 (HVM)"
+                yield ERROR, f"domain type {header.type} is unknown; expected 1 (PV) or 2 (HVM)"
             if header.page_shift != PAGE_SHIFT:
-                yield ERROR, f"page_shift {header.page_shift}; receivers take only {PAGE_SHIFT}"
+                yield ERROR, f"page_shift {header.page_shift}; receivers accept only {PAGE_SHIFT}"
             if header.reserved:
                 yield ERROR, f"reserved field is not zero: {header.reserved:#x}"
             if not header.xen_major:
-                yield NOTE, "made by the converter of streams older than version 2"
+                yield NOTE, "converted from a legacy stream (older than version 2)"
 
 
 def _xl_header(header: XlHeader) -> Faults:
@@ -93,7 +93,7 @@ def _xl_header(header: XlHeader) -> Faults:
     if header.optional_flags:
         yield ERROR, f"unknown optional flags {header.optional_flags:#x}"
     if not header.mandatory_flags & XL_FLAG_STREAM_V2:
-        yield ERROR, "the flag STREAMv2 is missing: xl would take what follows for an older format"
+        yield ERROR, "the flag STREAMv2 is missing: xl would parse the rest as a legacy stream"
     if not header.mandatory_flags & XL_FLAG_JSON:
         yield NOTE, "the flag JSON is missing: the configuration has a form older than JSON"
     else:
@@ -107,9 +107,7 @@ def _xl_header(header: XlHeader) -> Faults:
 
 
 def libxc_faults(record_type: int, body: memoryview, *, version: int, guest_width: int | None) -> Faults:
-    """Yield the faults of one libxc record. `guest_width`: bytes of a PV guest's word, as X86_PV_INFO says; None: not
-    known.
-    """
+    """Yield the findings of one libxc record. `guest_width`: a PV guest's word size from X86_PV_INFO; None: unknown."""
     try:
         known = RecordType(record_type)
     except ValueError:
@@ -119,7 +117,7 @@ def libxc_faults(record_type: int, body: memoryview, *, version: int, guest_widt
             yield ERROR, f"unknown mandatory record type {record_type:#x}"
         return
     if version < 3 and known in V3_ONLY:
-        yield ERROR, "belongs to version 3, the image header says version 2"
+        yield ERROR, "belongs to version 3, but the image header declares version 2"
     if known is RecordType.X86_PV_P2M_FRAMES:
         yield from _p2m_frames(body, guest_width)
     elif known is RecordType.X86_PV_VCPU_BASIC:
@@ -144,21 +142,21 @@ def _page_data(body: memoryview) -> Faults:
         yield ERROR, "count is 0: a record without entries must not be sent"
         return
     if len(body) < 8 + 8 * count:
-        yield ERROR, f"announces {count} entries, but has only {len(body)} bytes"
+        yield ERROR, f"declares {count} entries, but has only {len(body)} bytes"
         return
     words = body[8 : 8 + 8 * count]
-    found = census(words)
+    found = count_pages(words)
     if found.reserved:
         yield ERROR, "reserved bits (59-52) are set in a pfn word"
     if unknown := sorted(kind for kind in found.types if 5 <= kind <= 8):
         yield ERROR, f"reserved page type {', '.join(map(str, unknown))}"
     wanted = 8 + 8 * count + PAGE_SIZE * found.pages
     if len(body) != wanted:
-        yield ERROR, (f"has {len(body)} bytes; {count} entries of which {found.pages} have data make {wanted}")
+        yield ERROR, (f"has {len(body)} bytes; {count} entries of which {found.pages} have data need {wanted}")
     if count > BATCH_MAX:
-        yield NOTE, f"{count} entries; Xen's sender makes no record of more than {BATCH_MAX}"
+        yield NOTE, f"{count} entries; Xen's sender never exceeds {BATCH_MAX}"
     if PageType.XALLOC in found.types:
-        yield NOTE, "page type XALLOC; only senders of Xen 4.2 to 4.5 made it"
+        yield NOTE, "page type XALLOC; only senders of Xen 4.2 to 4.5 produced it"
 
 
 def _pv_info(body: memoryview) -> Faults:
@@ -167,7 +165,7 @@ def _pv_info(body: memoryview) -> Faults:
         return
     width, levels = body[0], body[1]
     if (width, levels) not in ((4, 3), (8, 4)):
-        yield ERROR, f"guest width {width} with {levels} levels; there are 4 with 3 and 8 with 4"
+        yield ERROR, f"guest width {width} with {levels} levels; expected 4 with 3, or 8 with 4"
     if any(body[2:]):
         yield ERROR, "reserved fields are not zero"
 
@@ -178,7 +176,7 @@ def _p2m_frames(body: memoryview, guest_width: int | None) -> Faults:
         return
     start, end = RECORD_HEADER.unpack_from(body)
     if start > end:
-        yield ERROR, f"start pfn {start:#x} is behind end pfn {end:#x}"
+        yield ERROR, f"start pfn {start:#x} is greater than end pfn {end:#x}"
     elif guest_width in _VCPU_CONTEXT:
         per_frame = PAGE_SIZE // guest_width
         frames = end // per_frame - start // per_frame + 1
@@ -200,7 +198,7 @@ def _vcpu(body: memoryview) -> Faults:
     if reserved:
         yield ERROR, f"reserved field is not zero: {reserved:#x}"
     if len(body) == 8:
-        yield NOTE, "has no content; Xen 4.6 to 4.8 sent such, receivers skip it"
+        yield NOTE, "is empty; Xen 4.6 to 4.8 sent such records, and receivers skip them"
 
 
 def _vcpu_basic(body: memoryview, guest_width: int | None) -> Faults:
@@ -208,7 +206,7 @@ def _vcpu_basic(body: memoryview, guest_width: int | None) -> Faults:
     if guest_width in _VCPU_CONTEXT and len(body) > 8:
         wanted = 8 + _VCPU_CONTEXT[guest_width]
         if len(body) != wanted:
-            yield ERROR, (f"has {len(body)} bytes; a {8 * guest_width}-bit guest's has {wanted}")
+            yield ERROR, (f"has {len(body)} bytes; a {8 * guest_width}-bit guest's record has {wanted}")
 
 
 def _vcpu_extended(body: memoryview) -> Faults:
@@ -254,23 +252,23 @@ def _hvm_params(body: memoryview) -> Faults:
     if reserved:
         yield ERROR, f"reserved field is not zero: {reserved:#x}"
     if len(body) != 8 + _HVM_PARAM_SIZE * count:
-        yield ERROR, (f"has {len(body)} bytes; {count} parameters make {8 + _HVM_PARAM_SIZE * count}")
+        yield ERROR, (f"has {len(body)} bytes; {count} parameters need {8 + _HVM_PARAM_SIZE * count}")
     elif not count:
-        yield NOTE, "has no content; Xen 4.6 to 4.8 sent such, receivers skip it"
+        yield NOTE, "is empty; Xen 4.6 to 4.8 sent such records, and receivers skip them"
 
 
 def _toolstack(_body: memoryview) -> Faults:
-    yield ERROR, "is deprecated; no receiver of today takes it"
+    yield ERROR, "is deprecated; no current receiver accepts it"
 
 
 def _dirty_pfn_list(_body: memoryview) -> Faults:
-    yield ERROR, "goes from secondary to primary; it has no place in a forward stream"
+    yield ERROR, "belongs to the back channel, and is not allowed in a forward stream"
 
 
 def _table(size: int) -> Callable[[memoryview], Faults]:
     def rule(body: memoryview) -> Faults:
         if not body or len(body) % size:
-            yield ERROR, f"has {len(body)} bytes, not a multiple of {size} above 0"
+            yield ERROR, f"has {len(body)} bytes, not a positive multiple of {size}"
 
     return rule
 
@@ -328,20 +326,20 @@ def _emulator(body: memoryview) -> Faults:
 
 def _xenstore(data: memoryview) -> Faults:
     if not data:
-        yield NOTE, "has no content; senders leave such a record out"
+        yield NOTE, "is empty; senders omit such a record"
         return
     if data[-1]:
         yield ERROR, "the xenstore data does not end with a NUL"
         return
     if len(data) > _XENSTORE_MAX:
-        yield ERROR, f"{len(data)} bytes of xenstore data; no model has {_XENSTORE_MAX}"
+        yield ERROR, f"{len(data)} bytes of xenstore data; the limit is {_XENSTORE_MAX}"
         return
     parts = bytes(data[:-1]).split(b"\0")
     if len(parts) % 2:
         yield ERROR, f"the xenstore data holds {len(parts)} strings: a key without a value"
     for key in parts[::2]:
         if not key or key.startswith(b"/"):
-            yield ERROR, f"xenstore key {ascii(key[:64])[1:]}: keys are relative and not empty"
+            yield ERROR, f"xenstore key {ascii(key[:64])[1:]}: keys must be relative and not empty"
             return
 
 

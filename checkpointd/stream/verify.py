@@ -1,14 +1,13 @@
-"""Tells whether Xen's receivers would restore a stream: a pure state machine over the reader's events.
+"""Checks whether Xen's receivers would restore a stream: a pure state machine over the reader's events.
 
     report = verify(chunks)
 
-Finds what Xen's own verifier (verify-stream-v2) finds, without its false rejections, and what it
-does not look for: order, missing or repeated records, the framing of Remus epochs, the place of
-END, a stream that stops within an epoch. It is no fault if a checkpointed stream stops right behind
-a whole epoch: in practice all of them end like that. docs/reference/stream.md lists all rules.
+It finds what Xen's verify-stream-v2 finds, without that tool's false rejections. It also checks order, missing or
+repeated records, the framing of Remus epochs, the position of END, and truncation within an epoch. A checkpointed
+stream may stop after a complete epoch, as all of them do in practice. docs/reference/stream.md lists all rules.
 
-Rules of a single record are in rules.py; those that see more than one record are here. All
-findings are gathered as long as the stream can be read on, in bounded memory.
+rules.py has the rules for single records. Findings are collected, in bounded memory, for as long as parsing can
+continue.
 """
 
 from __future__ import annotations
@@ -58,7 +57,7 @@ class Shape(StrEnum):
 
 
 @dataclass(slots=True)
-class Report:
+class VerifyReport:
     """The result of verify(). `ok`: there is no finding of severity ERROR."""
 
     formats: list[Layer] = field(default_factory=list)  # outermost first
@@ -66,7 +65,7 @@ class Report:
     domain_type: int | None = None
     shape: Shape = Shape.PLAIN
     closed: bool = False  # the stream has its outermost END
-    whole_epochs: int = 0
+    complete_epochs: int = 0
     records: int = 0
     nbytes: int = 0
     errors: int = 0
@@ -78,8 +77,8 @@ class Report:
         return not self.errors
 
 
-def verify(chunks: Iterable[BytesLike]) -> Report:
-    """Read a whole stream, and report all that is wrong with it. A broken stream raises no error: it is a finding."""
+def verify(chunks: Iterable[BytesLike]) -> VerifyReport:
+    """Read a stream, and return all findings. A stream that cannot be parsed is a finding, not an exception."""
     reader, verifier = StreamReader(), Verifier()
     try:
         for chunk in chunks:
@@ -92,10 +91,10 @@ def verify(chunks: Iterable[BytesLike]) -> Report:
 
 
 class Verifier:
-    """Gathers what is wrong with one stream in `report`. Call event() with every event of a Reader, then finish()."""
+    """Collects the findings of one stream in `report`. Call event() for each StreamEvent, then finish()."""
 
     def __init__(self) -> None:
-        self.report = Report()
+        self.report = VerifyReport()
         self._broken = False
         self._libxc = _LibxcOrder(self)
         self._libxl: _LibxlOrder | None = None
@@ -112,7 +111,7 @@ class Verifier:
                 self.check_padding(position, content)
                 for severity, what in libxl_faults(content.type, content.body):
                     self.found(severity, position, what)
-                assert self._libxl is not None, "a libxl record comes behind a libxl header"
+                assert self._libxl is not None, "a libxl record comes after a libxl header"
                 self._libxl.record(position, content)
             return
         for severity, what in header_faults(content):
@@ -133,35 +132,35 @@ class Verifier:
                 self.report.domain_type = self._libxc.domain_type = content.type
 
     def broken(self, error: BrokenStreamError) -> None:
-        """Add to the report where and why the reader could not read any further."""
+        """Record the error that has ended parsing."""
         self._broken = True
         self.found(ERROR, error.position, error.what)
 
-    def finish(self, reader: StreamReader) -> Report:
+    def finish(self, reader: StreamReader) -> VerifyReport:
         """Check how the stream ends, and return the complete report."""
         report = self.report
         report.nbytes = reader.offset + reader.trailing
         report.closed = reader.ended
-        report.whole_epochs = reader.position.epoch - 1
+        report.complete_epochs = reader.position.epoch - 1
         if reader.trailing:
-            where = Position(reader.offset, None, 0, reader.position.epoch, "behind the stream")
+            where = Position(reader.offset, None, 0, reader.position.epoch, "after the stream")
             self.found(ERROR, where, f"{reader.trailing} bytes follow the last END")
         elif not self._broken and not reader.ended:
             self._stopped(reader)
         return report
 
     def _stopped(self, reader: StreamReader) -> None:
-        """Report a stream that stops behind a record and has no END, unless it stops between two epochs."""
+        """Report a stream that stops after a record and has no END, unless it stops between two epochs."""
         position, order = reader.position, self._libxl or self._libxc
         if order.between_epochs:
             return
-        whole = f"{self.report.whole_epochs} whole epochs before it"
+        preceding = f"{self.report.complete_epochs} complete epochs precede it"
         if self.report.shape is Shape.PLAIN:
             what = "the stream stops here, without END"
         elif self._libxl and self._libxc.between_epochs:
-            what = f"the stream stops in mid-epoch, before CHECKPOINT_END; {whole}"
+            what = f"the stream stops in mid-epoch, before CHECKPOINT_END; {preceding}"
         else:
-            what = f"the stream stops in mid-epoch, before CHECKPOINT; {whole}"
+            what = f"the stream stops in mid-epoch, before CHECKPOINT; {preceding}"
         self.found(ERROR, position, what)
 
     def found(self, severity: Severity, position: Position, what: str) -> None:
@@ -181,7 +180,7 @@ class Verifier:
             self.report.formats.append(layer)
 
 
-# Records that come once, before STATIC_DATA_END.
+# Records that occur once, before STATIC_DATA_END.
 _STATIC = (RecordType.X86_PV_INFO, RecordType.X86_CPUID_POLICY, RecordType.X86_MSR_POLICY)
 _BEFORE_STATIC_END = (*_STATIC, RecordType.STATIC_DATA_END)
 _VCPU = (
@@ -192,7 +191,7 @@ _VCPU = (
 )
 _PV_ONLY = (*_VCPU, RecordType.X86_PV_INFO, RecordType.X86_PV_P2M_FRAMES, RecordType.SHARED_INFO)
 _HVM_ONLY = (RecordType.HVM_CONTEXT, RecordType.HVM_PARAMS)
-# Records of a PV guest that a receiver can use only once another has come.
+# Records of a PV guest that depend on an earlier record.
 _NEEDS = {
     RecordType.X86_PV_P2M_FRAMES: RecordType.X86_PV_INFO,
     RecordType.SHARED_INFO: RecordType.X86_PV_INFO,
@@ -203,17 +202,17 @@ _CLOSING = (RecordType.END, RecordType.CHECKPOINT)
 
 
 class _LibxcOrder:
-    """Checks the order of the records in one libxc stream. Remembers which types have come, but no record."""
+    """Checks the order of the records in one libxc stream. Remembers only the types seen so far."""
 
     def __init__(self, verifier: Verifier, version: int = 3) -> None:
         self._verifier = verifier
         self.version = version
         self.domain_type: int = DomainType.HVM
         self.between_epochs = False  # the last record was CHECKPOINT
-        self._seen: set[int] = set()  # known types, in the whole stream
+        self._seen: set[int] = set()  # known types in the entire stream
         self._epoch: set[int] = set()  # known types, since the last CHECKPOINT
-        self._vcpu0 = False  # its X86_PV_VCPU_BASIC has come in this epoch
-        self._told: set[str] = set()  # findings that _once() has reported
+        self._vcpu0 = False  # its X86_PV_VCPU_BASIC was seen in this epoch
+        self._reported: set[str] = set()  # findings that _once() has reported
         self._guest_width: int | None = None
         self._max_pfn: int | None = None  # PV: pfns beyond it are refused
 
@@ -243,30 +242,30 @@ class _LibxcOrder:
         static_done = RecordType.STATIC_DATA_END in seen
 
         if kind is RecordType.STATIC_DATA_END and static_done:
-            found(ERROR, position, "comes a second time; receivers take it once")
+            found(ERROR, position, "occurs a second time; receivers accept it once")
         elif kind in _STATIC and kind in seen:
-            found(ERROR, position, "comes a second time: static records are sent once")
+            found(ERROR, position, "occurs a second time: static records are sent once")
         elif kind in _STATIC and static_done:
-            found(ERROR, position, "static record behind STATIC_DATA_END")
+            found(ERROR, position, "static record after STATIC_DATA_END")
         elif self.version >= 3 and not static_done and kind not in _BEFORE_STATIC_END:
             self._once(position, "no STATIC_DATA_END before it: a receiver of version 3 fails")
 
         if self.domain_type == DomainType.PV and kind in _HVM_ONLY:
-            found(ERROR, position, "belongs to an HVM guest, the domain header says PV")
+            found(ERROR, position, "belongs to an HVM guest, but the domain header declares PV")
         if self.domain_type == DomainType.HVM and kind in _PV_ONLY:
-            found(ERROR, position, "belongs to a PV guest, the domain header says HVM")
+            found(ERROR, position, "belongs to a PV guest, but the domain header declares HVM")
         elif self.domain_type == DomainType.PV:
             needed = _NEEDS.get(kind)
             if needed is not None and needed not in seen:
                 self._once(position, f"no {needed.name} before it")
             if kind is RecordType.X86_PV_P2M_FRAMES and kind in seen:
                 if RecordType.PAGE_DATA in seen:
-                    found(ERROR, position, "comes again behind PAGE_DATA: the p2m cannot move")
+                    found(ERROR, position, "occurs again after PAGE_DATA: the p2m cannot move")
                 else:
-                    found(NOTE, position, "comes a second time; Xen's sender sends one")
+                    found(NOTE, position, "occurs a second time; Xen's sender sends one")
 
     def _learn(self, position: Position, record: Record) -> None:
-        """Remember what the rules for later records need. Check the pfns of PAGE_DATA by what was remembered."""
+        """Store what later rules need, and check the pfns of PAGE_DATA against the p2m."""
         body = record.body
         if record.type == RecordType.X86_PV_INFO and len(body) == 8:
             self._guest_width = body[0]
@@ -287,7 +286,7 @@ class _LibxcOrder:
         if kind is RecordType.CHECKPOINT:
             self._verifier.report.shape = Shape.CHECKPOINTED
             if RecordType.VERIFY in self._seen:
-                found(ERROR, position, "behind VERIFY pages are only compared: the epoch is lost")
+                found(ERROR, position, "after VERIFY pages are only compared: the epoch is lost")
         elif checkpointed and self._epoch:
             names = ", ".join(type_name(kind) for kind in sorted(self._epoch))
             found(ERROR, position, f"END in mid-epoch: the receiver drops the epoch's records ({names})")
@@ -305,8 +304,8 @@ class _LibxcOrder:
         self._vcpu0 = False
 
     def _once(self, position: Position, what: str) -> None:
-        if what not in self._told:
-            self._told.add(what)
+        if what not in self._reported:
+            self._reported.add(what)
             self._verifier.found(ERROR, position, what)
 
 
@@ -317,7 +316,7 @@ class _LibxlOrder:
         self._verifier = verifier
         self.between_epochs = False  # the last record was CHECKPOINT_END, or a CHECKPOINT_STATE that followed it
         self._contexts = 0
-        self._checkpoint_open = False  # CHECKPOINT has come, its CHECKPOINT_END has not
+        self._checkpoint_open = False  # CHECKPOINT was seen, and its CHECKPOINT_END is outstanding
         self._tail: list[int] = []  # types of the emulator records since libxc's last CHECKPOINT or END; at most two
 
     def libxc_record(self, record: Record) -> None:
@@ -333,10 +332,10 @@ class _LibxlOrder:
         if kind == LibxlType.LIBXC_CONTEXT:
             self._contexts += 1
             if self._contexts > 1:
-                found(ERROR, position, "comes a second time: epochs bring no new LIBXC_CONTEXT")
+                found(ERROR, position, "occurs a second time: later epochs have no LIBXC_CONTEXT")
         elif kind == LibxlType.CHECKPOINT_STATE:
             if not between:
-                found(ERROR, position, "belongs between two epochs, behind CHECKPOINT_END")
+                found(ERROR, position, "belongs between two epochs, after CHECKPOINT_END")
             self.between_epochs = between
         elif not self._contexts:
             found(ERROR, position, "no LIBXC_CONTEXT before it")
@@ -355,8 +354,8 @@ class _LibxlOrder:
         if self._verifier.report.domain_type == DomainType.PV:
             found(ERROR, position, "a PV guest has no emulator: libxl fails on it")
         if kind in self._tail:
-            found(ERROR, position, "comes twice in one epoch")
+            found(ERROR, position, "occurs twice in one epoch")
         elif kind == LibxlType.EMULATOR_XENSTORE_DATA and self._tail:
-            found(NOTE, position, "comes behind EMULATOR_CONTEXT; libxl sends it before")
+            found(NOTE, position, "occurs after EMULATOR_CONTEXT; libxl sends it before")
         if kind not in self._tail:
             self._tail.append(kind)

@@ -1,7 +1,7 @@
-"""Writes streams: headers, padded records, and a whole plain image.
+"""Writes streams: headers, padded records, and plain images.
 
-Nothing here copies pages: the file gets them in parts, one after the other. So the file should be buffered, as one of
-open(path, "wb") is. Whoever writes to a raw descriptor has to handle short writes.
+Pages are not copied, but written in many small chunks. So the file should be buffered, as by open(path, "wb"). A caller
+that writes to a raw descriptor must handle short writes.
 """
 
 from __future__ import annotations
@@ -59,12 +59,12 @@ def record_header(record_type: int, length: int) -> bytes:
 
 
 def record(record_type: int, body: BytesLike = b"") -> bytes:
-    """Return a whole record as one piece, which copies its body. libxl's records have the same form."""
+    """Return a complete record, which copies its body. libxl's records have the same form."""
     return b"".join(record_parts(record_type, body))
 
 
 def record_parts(record_type: int, *body: BytesLike) -> Iterator[BytesLike]:
-    """Yield a whole record in parts, to be written one after the other. The parts of the body are not copied."""
+    """Yield the chunks of a complete record, without copying its body."""
     length = sum(part.nbytes if isinstance(part, memoryview) else len(part) for part in body)
     yield record_header(record_type, length)
     yield from body
@@ -86,9 +86,9 @@ def write_image(
 
     `static_records`: image header, domain header, static records, STATIC_DATA_END, as they are to appear. `pages`:
     pairs of pfn words and the pages of those words whose type has data, in order; any number of words at a time, which
-    are written as PAGE_DATA records of at most BATCH_MAX entries. `tail`: the whole records that follow the pages.
+    are written as PAGE_DATA records of at most BATCH_MAX entries. `tail`: the complete records that follow the pages.
 
-    Raises StreamError, before anything is written, if the static records or the tail would spoil the stream.
+    Raises StreamError, before anything is written, if the static records or the tail are invalid.
     """
     check_static(static_records)
     check_tail(tail)
@@ -134,4 +134,4 @@ def check_static(static_records: BytesLike) -> None:
 def check_tail(tail: BytesLike) -> None:
     for record_type, _ in split_records(tail):
         if record_type in (RecordType.END, RecordType.CHECKPOINT) or record_type & OPTIONAL:
-            raise StreamError(f"a record of type {record_type:#x} has no place in the tail")
+            raise StreamError(f"a record of type {record_type:#x} is not allowed in the tail")

@@ -247,7 +247,7 @@ class PrimaryMachine:
                 self._on_invalidated()
             case e.PeerShutdownRequested():
                 request = e.SendInvalidate(problems.PEER_SHUTTING_DOWN)
-                self._invalidate(PendingInvalidation(request, problems.PEER_SHUT_DOWN))
+                self._invalidate(PendingInvalidation(request, problems.PEER_STOPPED))
             case e.PeerFenced():
                 self._on_peer_fenced(event)
             case e.FenceFailed(error):

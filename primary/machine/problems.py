@@ -109,8 +109,8 @@ def invariant_violated(fact: str, value: bool, state: PrimaryState) -> Problem:
 
 PEER_UNREACHABLE = Problem("peer-unreachable", "The secondary is unreachable.")
 PEER_SHUTTING_DOWN = Problem("peer-shutting-down", "The secondary is shutting down.")
-PEER_SHUT_DOWN = Problem(
-    "peer-shut-down", "The secondary has shut down. Protection resumes when the secondary is started again."
+PEER_STOPPED = Problem(
+    "peer-stopped", "The secondary has shut down. Protection resumes when the secondary is started again."
 )
 
 

@@ -3,8 +3,8 @@
     python tests/fuzz/fuzz_stream.py [ITERATIONS [SEED]]     seeded mutations, no dependency
     python tests/fuzz/fuzz_stream.py --atheris [LIBFUZZER OPTIONS]
 
-Whatever the octets are, only StreamError may come out, the slices they come in must not matter, and
-a stream that the verifier accepts must survive decoding and encoding unchanged.
+For any input, only StreamError may be raised, the result must not depend on how the input is sliced, and a stream that
+the verifier accepts must survive decoding and encoding unchanged.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def remus(epochs: int) -> Parts:
 
 
 def samples() -> dict[str, Parts]:
-    """Faultless streams of every shape, some 20 KiB each."""
+    """Return valid streams of every shape, about 20 KiB each."""
     hvm_remus = [part for n in (1, 2, 3) for part in (*hvm_epoch(n), CHECKPOINT)]
     pv_remus = [part for n in (1, 2) for part in (*pv_epoch(n), CHECKPOINT)]
     libxl_remus = [*LIBXL_START, *hvm_start(), *remus(2)]
@@ -172,7 +172,7 @@ def slices(data: bytes, rng: random.Random) -> Iterator[bytes]:
 
 
 def check(data: bytes, rng: random.Random) -> None:
-    """Raise AssertionError, or whatever else should not come out, if `data` upsets our code."""
+    """Raise if the reader or the verifier misbehaves on `data`."""
     whole = read([data])
     assert whole == read(slices(data, rng)), "the slices matter"
     for event in whole[0]:
@@ -196,7 +196,7 @@ NUMBERS = (0, 1, 2, 4, 5, 8, 0xE, 0x10, 0x7F, 1024, 4096, 0x7FFFFFFF, 0x80000000
 
 
 def mutate(parts: Parts, others: list[Parts], rng: random.Random) -> bytes:
-    """A stream with one to four things wrong, or nothing, if they cancel out."""
+    """Return a stream with up to four mutations, which may cancel out."""
     parts = list(parts)
     for _ in range(rng.randint(0, 2)):  # whole records
         here, there = rng.randrange(len(parts)), rng.randrange(len(parts))
@@ -241,13 +241,13 @@ def run(iterations: int, seed: int) -> None:
         try:
             check(data, rng)
         except BaseException as error:
-            error.add_note(f"seed {seed}, iteration {number}, {len(data)} octets")
+            error.add_note(f"seed {seed}, iteration {number}, {len(data)} bytes")
             raise
 
 
 def main() -> None:
     if "--atheris" in sys.argv:
-        atheris = importlib.import_module("atheris")  # not a dependency; who fuzzes has it
+        atheris = importlib.import_module("atheris")  # optional; only needed for coverage-guided fuzzing
         sys.argv.remove("--atheris")
         atheris.instrument_all()
         atheris.Setup(sys.argv, lambda data: check(data, random.Random(len(data))))

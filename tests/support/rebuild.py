@@ -24,14 +24,12 @@ _STATIC = (RecordType.X86_CPUID_POLICY, RecordType.X86_MSR_POLICY, RecordType.ST
 @dataclass(frozen=True, slots=True)
 class Rebuilt:
     populated: bytes  # bitmap in little endian u64 words: bit p is set if the guest has memory at pfn p
-    context: bytes  # the records behind the pages of the last epoch, or of a plain image
+    context: bytes  # the records after the pages of the last epoch, or of a plain image
     devices: bytes  # the state of the device model in that epoch, an EMULATOR_CONTEXT record; b"": it has none
 
 
 def checked(chunks: Iterable[BytesLike]) -> Iterator[StreamEvent]:
-    """Yield the events of a stream, and check that Xen's receivers would take it. Raises StreamError at the first
-    fault. How the stream ends is not checked: it may stop within an epoch.
-    """
+    """Yield the events of a stream, and raise StreamError at the first error. The stream may end within an epoch."""
     reader, verifier = StreamReader(), Verifier()
     for chunk in chunks:
         for event in reader.feed(chunk):
@@ -44,7 +42,7 @@ def checked(chunks: Iterable[BytesLike]) -> Iterator[StreamEvent]:
 def rebuild(chunks: Iterable[BytesLike], image: int, nr_pfns: int) -> Rebuilt:
     """Write the stream's pages into the memory at address `image`, pfn p at byte p * 4096. Raises StreamError.
 
-    The memory must be all zero before. The chunks must end with a whole epoch, or with the END of a plain image.
+    The memory must be all zero before. The chunks must end with a complete epoch, or with the END of a plain image.
     """
     populated = native.Bitmap(nr_pfns)
     tail = bytearray()
@@ -64,7 +62,7 @@ def rebuild(chunks: Iterable[BytesLike], image: int, nr_pfns: int) -> Rebuilt:
             except ValueError as error:
                 raise StreamError(f"{event.position}: {error}") from error
         elif content.type in (RecordType.CHECKPOINT, RecordType.END):
-            context = bytes(tail) or context  # END behind CHECKPOINT brings nothing new
+            context = bytes(tail) or context  # END after CHECKPOINT brings nothing new
             tail.clear()
         elif content.type not in _STATIC:
             tail += data

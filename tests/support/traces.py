@@ -1,6 +1,6 @@
-"""Recorded dirtying of guests, for what decides by it: how many pages are dirty after any interval is known exactly.
+"""Recorded dirty-page traces of guests. They give the exact dirty set size for any interval.
 
-`python tests/support/traces.py` records them anew (half a minute, on embedded guests).
+`python tests/support/traces.py` records them again on embedded guests, which takes half a minute.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ FIRST = 0  # in place of a gap: the page was not dirty before
 
 
 class Trace:
-    """For each slot of 5 ms, how many pages were written in it that were written last so many slots before (gap:
-    count). A page is dirty for the first time since the beginning of an interval if its gap reaches beyond that.
+    """For each slot of 5 ms, a map from gap to page count. A page's gap is the number of slots since its previous
+    write. A write adds to an interval's dirty set if its gap reaches back before the start of the interval.
     """
 
     def __init__(self, slots: list[dict[int, int]]) -> None:
@@ -34,7 +34,7 @@ class Trace:
         return cls([{int(gap): n for gap, n in slot.items()} for slot in document["slots"]])
 
     def __add__(self, other: Trace) -> Trace:
-        """One after the other. What the second writes first has gaps of its own, which no interval reaches beyond."""
+        """Concatenate two traces. The first writes of the second have the gap FIRST, so they always count."""
         return Trace(self.slots + other.slots)
 
     def __mul__(self, times: int) -> Trace:
@@ -68,7 +68,7 @@ def record(program: str, *, clients: int = 0) -> dict[str, object]:
         guest = stack.enter_context(BenchGuest(program, "64MiB"))
         hypervisor = EmbeddedHypervisor("primary", guest.rig.run_dir)
         domain = stack.enter_context(closing(hypervisor.attach(DOMID)))
-        domain.output.unplug()  # nobody acks
+        domain.output.unplug()  # there is no secondary to ack
         address = str(domain.info.config["address"])
         for number in range(clients):
             load = KvLoad(stack.enter_context(closing(UdpTransport(address))), seed=number)
@@ -77,7 +77,7 @@ def record(program: str, *, clients: int = 0) -> dict[str, object]:
         domain.enable_dirty_log()
         table = ffi.cast("struct ck_hypervisor *", domain.table)
         due = time.monotonic()
-        for slot in range(-100, SECONDS * 1000 // SLOT_MS):  # the first ones only tell what was dirty before
+        for slot in range(-100, SECONDS * 1000 // SLOT_MS):  # the first 100 slots only establish the gaps
             due += SLOT_MS / 1000
             time.sleep(max(0.0, due - time.monotonic()))
             bitmap = Bitmap(domain.info.nr_pfns)
@@ -95,4 +95,4 @@ if __name__ == "__main__":
     for name, program, clients in (("oltp", "kv", CLIENTS), ("idle", "kv", 0), ("writer", "dirty:4000@20", 0)):
         text = json.dumps(record(program, clients=clients), separators=(",", ":"))
         (DIRECTORY / f"{name}.json").write_text(text + "\n", encoding="ascii")
-        sys.stdout.write(f"{name}: {len(text)} octets\n")
+        sys.stdout.write(f"{name}: {len(text)} bytes\n")

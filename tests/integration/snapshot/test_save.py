@@ -1,4 +1,4 @@
-"""`checkpointd save`: a live image against the replay oracle, and what becomes of the guest and of the file."""
+"""`checkpointd save`: the image against the replay oracle, and the resulting state of the guest and the file."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def run_dir(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def save(run_dir: Path) -> Callable[..., SaveResult]:
-    """Saves into FILE in `run_dir`; options are Save's, and `progress`."""
+    """Return a function that saves to guest.save in `run_dir`. It takes the fields of SaveOptions, and `progress`."""
 
     def run(info: DomainInfo, progress: Callable[[int, int], None] = nothing, **options: Any) -> SaveResult:
         options = {"target": str(run_dir / "guest.save"), "guest": info.name, **options}
@@ -62,7 +62,7 @@ def read(path: Path, info: DomainInfo) -> tuple[Snapshot, int]:
 
 
 def same_as_oracle(path: Path, info: DomainInfo, side: Side) -> int:
-    """The step of the image, which is the oracle's of that step."""
+    """Assert that the image matches the oracle, and return its step."""
     snapshot, step = read(path, info)
     try:
         verdict = snapshot.against([side.log(info)], step)
@@ -74,11 +74,11 @@ def same_as_oracle(path: Path, info: DomainInfo, side: Side) -> int:
 
 
 def left(directory: Path) -> list[str]:
-    """Files, hidden ones too: nothing temporary may stay."""
+    """List all files, including hidden temporary ones."""
     return sorted(path.name for path in directory.iterdir() if path.is_file())
 
 
-def test_a_guest_is_saved_while_it_works(
+def test_save_running_guest_matches_oracle(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, transports: list[UdpTransport]
 ) -> None:
     info = primary.guest(pages=2048)
@@ -88,12 +88,12 @@ def test_a_guest_is_saved_while_it_works(
     def work(done: int, total: int) -> None:
         written.append(client.incr("n").step)
 
-    saved = save(info, work, arena=1 << 20)  # so small that several rounds are needed
+    saved = save(info, work, arena=1 << 20)  # small enough to need several pre-copy iterations
     path = run_dir / "guest.save"
     step = same_as_oracle(path, info, primary)
     assert len(written) > 2
     assert step >= written[-1], "what was done before the pause is in the image"
-    assert client.incr("n").step > step, "the guest goes on"
+    assert client.incr("n").step > step, "the guest keeps running"
     assert saved.nbytes == path.stat().st_size
     assert saved.pause_ns > 0
     assert path.stat().st_mode & 0o777 == 0o600
@@ -103,7 +103,7 @@ def test_a_guest_is_saved_while_it_works(
     assert left(run_dir) == ["guest.save"]
 
 
-def test_a_guest_that_is_to_be_paused_is_as_it_is_in_the_file(
+def test_save_with_pause_leaves_guest_in_saved_state(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path
 ) -> None:
     info = primary.guest("dirty:200@50", pages=1024)
@@ -129,7 +129,7 @@ def test_save_with_destroy_destroys_guest(primary: Side, save: Callable[..., Sav
     same_as_oracle(run_dir / "guest.save", info, primary)
 
 
-def test_a_guest_that_could_not_be_destroyed_does_not_go_on_beside_its_image(
+def test_save_failed_destroy_leaves_guest_paused(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -144,7 +144,7 @@ def test_a_guest_that_could_not_be_destroyed_does_not_go_on_beside_its_image(
     assert view.step == same_as_oracle(run_dir / "guest.save", info, primary)
 
 
-def test_a_guest_that_has_grown_beyond_its_configuration_is_not_saved(
+def test_save_guest_grown_beyond_configuration_fails(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No domain could be built from the image, and the guest would be gone."""
@@ -156,12 +156,10 @@ def test_a_guest_that_has_grown_beyond_its_configuration_is_not_saved(
     assert not toolstack.query(info).paused
 
 
-def test_pages_that_the_guest_gave_back_are_not_in_the_image(
-    primary: Side, save: Callable[..., SaveResult], run_dir: Path
-) -> None:
+def test_save_omits_ballooned_out_pages(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest(pages=1024)
     out = list(range(600, 800))
-    given = toolstack.balloon_out(info, out)  # it keeps those that its program lives in
+    given = toolstack.balloon_out(info, out)  # the guest keeps the pages of its program
     assert given
     save(info)
     snapshot, _ = read(run_dir / "guest.save", info)
@@ -170,19 +168,19 @@ def test_pages_that_the_guest_gave_back_are_not_in_the_image(
     same_as_oracle(run_dir / "guest.save", info, primary)
 
 
-# -- what goes wrong ------------------------------------------------------------------------------
+# -- failures -------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def small_files() -> Iterator[Callable[[int], None]]:
-    """Let this process write no file larger than so many bytes, which looks like a full disk."""
+    """Limit the size of files that this process writes, to simulate a full disk."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     yield lambda nbytes: resource.setrlimit(resource.RLIMIT_FSIZE, (nbytes, before[1]))
     resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
 @pytest.mark.parametrize("after", AfterSave)
-def test_a_full_disk_leaves_no_file_and_a_running_guest(
+def test_save_to_full_disk_leaves_no_file_and_running_guest(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, small_files: Callable[[int], None], after: AfterSave
 ) -> None:
     info = primary.guest("dirty:20@50", pages=1024)
@@ -193,10 +191,10 @@ def test_a_full_disk_leaves_no_file_and_a_running_guest(
     wait_step(info, toolstack.query(info).step + 2)
 
 
-def test_a_failure_after_the_last_pause_leaves_a_running_guest(
+def test_save_failure_after_final_pause_resumes_guest(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The worst moment: all is copied, the guest stands still, and then the file cannot be made."""
+    """The worst case: everything is copied, the guest is suspended, and then fsync fails."""
     info = primary.guest("dirty:20@50", pages=1024)
     standing = []
 
@@ -211,7 +209,7 @@ def test_a_failure_after_the_last_pause_leaves_a_running_guest(
     wait_step(info, standing[0] + 2)
 
 
-def test_a_guest_that_outruns_the_copy_is_told_and_runs_on(
+def test_save_with_high_dirty_rate_fails_and_guest_keeps_running(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path
 ) -> None:
     info = primary.guest("dirty:900@1000", pages=1024)
@@ -227,7 +225,7 @@ def test_a_guest_that_outruns_the_copy_is_told_and_runs_on(
     same_as_oracle(run_dir / "guest.save", info, primary)
 
 
-def test_a_guest_that_ends_leaves_no_file(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
+def test_save_of_ending_guest_leaves_no_file(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest(pages=1024)
     with pytest.raises(HypervisorError, match="the guest has ended"):
         save(info, lambda done, total: wait_exit(info.host.pid, signal.SIGKILL), arena=1 << 20)
@@ -244,7 +242,7 @@ def deadly(request: pytest.FixtureRequest) -> Iterator[signal.Signals]:
     signal.signal(number, before)
 
 
-def test_a_signal_leaves_no_file_and_a_running_guest(
+def test_save_interrupted_by_signal_leaves_no_file_and_running_guest(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, deadly: signal.Signals
 ) -> None:
     info = primary.guest("dirty:20@50", pages=1024)
@@ -255,7 +253,7 @@ def test_a_signal_leaves_no_file_and_a_running_guest(
     wait_step(info, toolstack.query(info).step + 2)
 
 
-def test_a_file_that_exists_is_replaced_only_by_force(
+def test_save_replaces_existing_file_only_with_force(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path
 ) -> None:
     info = primary.guest()
@@ -268,7 +266,7 @@ def test_a_file_that_exists_is_replaced_only_by_force(
     same_as_oracle(path, info, primary)
 
 
-def test_too_little_room_is_told_beforehand(
+def test_save_checks_free_space_first(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     info = primary.guest(pages=2048)
@@ -284,7 +282,7 @@ def test_too_little_room_is_told_beforehand(
 # -- the command ----------------------------------------------------------------------------------
 
 
-def test_standard_output_gets_the_stream(primary: Side, run_dir: Path) -> None:
+def test_save_to_stdout_writes_stream(primary: Side, run_dir: Path) -> None:
     info = primary.guest(pages=1024)
     done = subprocess.run(
         [
@@ -302,14 +300,14 @@ def test_standard_output_gets_the_stream(primary: Side, run_dir: Path) -> None:
     same_as_oracle(run_dir / "out", info, primary)
 
 
-def test_a_guest_is_not_destroyed_for_what_a_pipe_may_lose(primary: Side, save: Callable[..., SaveResult]) -> None:
+def test_save_to_pipe_with_destroy_is_refused(primary: Side, save: Callable[..., SaveResult]) -> None:
     info = primary.guest(pages=16)
     with pytest.raises(UsageError, match="--destroy needs a file"):
         save(info, target="-", after=AfterSave.DESTROY)
     assert primary.hypervisor.find(uuid=info.uuid) == info
 
 
-def test_compressed_to_save_room(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
+def test_save_to_zst_compresses(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest(pages=1024)
     path = run_dir / "guest.save.zst"
     saved = save(info, target=str(path))
@@ -317,7 +315,7 @@ def test_compressed_to_save_room(primary: Side, save: Callable[..., SaveResult],
     same_as_oracle(path, info, primary)
 
 
-def test_the_file_says_what_guest_it_is(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
+def test_save_stores_guest_configuration(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest()
     save(info)
     with (run_dir / "guest.save").open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
@@ -326,7 +324,7 @@ def test_the_file_says_what_guest_it_is(primary: Side, save: Callable[..., SaveR
     assert config["checkpointd"]["uuid"] == info.uuid
 
 
-def test_a_second_engine_is_refused(primary: Side, save: Callable[..., SaveResult]) -> None:
+def test_save_of_attached_guest_is_refused(primary: Side, save: Callable[..., SaveResult]) -> None:
     info = primary.guest()
     domain = primary.hypervisor.attach(info.domid)
     try:

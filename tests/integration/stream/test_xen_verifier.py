@@ -1,4 +1,4 @@
-"""Xen's own verifier judges our streams, and ours judges streams that Xen's rejects.
+"""Differential tests against Xen's verify-stream-v2: it accepts our streams, and we reject what it rejects.
 
 The verifier comes from Debian's package of Xen's tools, unpacked into .state/ and never installed: it
 is pure Python and needs no Xen. Where the package cannot be downloaded these tests are skipped.
@@ -22,13 +22,13 @@ from checkpointd.stream.libxl import LIBXL_IDENT, XL_MAGIC, Emulator, EmulatorId
 from checkpointd.stream.reader import Record, StreamEvent
 from checkpointd.stream.records import OPTIONAL, PAGE_SIZE, Layer, RecordType
 from checkpointd.stream.remus import RemusStream
-from checkpointd.stream.verify import Report, Shape, verify
+from checkpointd.stream.verify import Shape, VerifyReport, verify
 from tests.fuzz import fuzz_stream as fuzz
 from tests.support import ROOT
 
 CACHE = ROOT / ".state" / "xen-verifier"
 PACKAGES = ("xen-utils-4.20", "xen-utils-4.17")  # Debian 13, Debian 12
-DOWNLOAD_SECONDS = 120  # 1.4 MB; a mirror that is slower than that counts as not there
+DOWNLOAD_SECONDS = 120  # 1.4 MB; a slower mirror counts as unavailable
 MUTANTS = 1000
 
 # Runs the script's own read_stream() on each line "FORMAT PATH" of standard input, in one process:
@@ -52,7 +52,7 @@ XTAB = 0xF << 60
 
 
 def unpacked(package: str) -> str | None:
-    """Download and unpack a package into the cache, once; the reason if that fails."""
+    """Download and unpack a package into the cache, once. Return the error if that fails."""
     target = CACHE / package
     if target.is_dir():
         return None
@@ -120,27 +120,27 @@ def xen() -> XenVerifier:
         if reason is None:
             return XenVerifier(CACHE / package)
         reasons.append(reason)
-    pytest.skip(f"Xen's verifier is not to be had: {'; '.join(reasons)}")
+    pytest.skip(f"Xen's verifier is unavailable: {'; '.join(reasons)}")
 
 
 def form_of(stream: bytes) -> str:
-    """The form of a stream, which ours sees from the first bytes, and Xen's verifier takes as an argument."""
+    """Return the stream's format, which Xen's verifier needs as an argument."""
     return {XL_MAGIC[:8]: "xl", LIBXL_IDENT: "libxl"}.get(stream[:8], "libxc")
 
 
 # What Xen's verifier rejects although Xen's receivers take it.
 FALSELY_REJECTED = (
-    "hvm remus",  # stops behind an epoch, without END, as every checkpointed stream does
+    "hvm remus",  # stops after an epoch, without END, as every checkpointed stream does
     "pv remus",
-    "libxl remus",  # goes on reading libxc records behind CHECKPOINT
+    "libxl remus",  # keeps reading libxc records after CHECKPOINT
     "libxl remus closed",
     "libxl colo",
-    "libxl xenstore",  # compares an octet of the data with a string
+    "libxl xenstore",  # compares a byte of the data with a string
 )
 
 
 @pytest.mark.parametrize("name", [name for name in SAMPLES if name not in FALSELY_REJECTED])
-def test_xen_accepts_what_we_write(name: str, xen: XenVerifier, tmp_path: Path) -> None:
+def test_xen_accepts_samples(name: str, xen: XenVerifier, tmp_path: Path) -> None:
     path = tmp_path / "stream"
     stream = fuzz.join(SAMPLES[name])
     path.write_bytes(stream)
@@ -149,7 +149,7 @@ def test_xen_accepts_what_we_write(name: str, xen: XenVerifier, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", FALSELY_REJECTED)
-def test_what_xen_rejects_falsely_is_still_that(name: str, xen: XenVerifier, tmp_path: Path) -> None:
+def test_xen_still_rejects_known_valid_streams(name: str, xen: XenVerifier, tmp_path: Path) -> None:
     path = tmp_path / "stream"
     stream = fuzz.join(SAMPLES[name])
     path.write_bytes(stream)
@@ -157,7 +157,7 @@ def test_what_xen_rejects_falsely_is_still_that(name: str, xen: XenVerifier, tmp
     assert verify([stream]).ok
 
 
-def test_xen_accepts_a_whole_image(xen: XenVerifier, tmp_path: Path) -> None:
+def test_xen_accepts_written_image(xen: XenVerifier, tmp_path: Path) -> None:
     words = [pfn if pfn % 5 else 0xF << 60 | pfn for pfn in range(2500)]
     pages = bytes(PAGE_SIZE * sum(word < 1 << 60 for word in words))
     tail = fuzz.join(fuzz.hvm_epoch()[1:])
@@ -169,33 +169,32 @@ def test_xen_accepts_a_whole_image(xen: XenVerifier, tmp_path: Path) -> None:
 
 
 def written(*, epochs: int) -> bytes:
-    """A checkpointed stream of so many epochs by RemusStream; for 0 a plain one."""
+    """Return a RemusStream of `epochs` epochs; for 0, a plain image."""
     parts: list[bytes] = []
     stream = RemusStream(lambda raw: parts.append(bytes(raw)))
     stream.begin('{"c_info": {"name": "sample"}}', fuzz.join(fuzz.hvm_start()))
     for number in range(1, max(1, epochs) + 1):
         stream.pages(fuzz.pages(0, 1, XTAB | 2, seed=number)[1])
         stream.zero(struct.pack("<600Q", *range(3, 603)))
-        stream.gone(struct.pack("<1500Q", *(XTAB | pfn for pfn in range(603, 2103))))
+        stream.unpopulated(struct.pack("<1500Q", *(XTAB | pfn for pfn in range(603, 2103))))
         tail = fuzz.join(fuzz.hvm_epoch(number)[1:])
         emulator = Emulator(EmulatorId.QEMU_UPSTREAM, 0, b"QEVM\0\0\0\3 and more").pack()
         devices = writer.record(LibxlType.EMULATOR_CONTEXT, emulator)
         if epochs:
-            stream.tail(tail, devices)
-            stream.end_epoch()
+            stream.end_epoch(tail, devices)
         else:
             stream.end(tail, devices)
     return b"".join(parts)
 
 
-def test_xen_accepts_a_saved_guest(xen: XenVerifier, tmp_path: Path) -> None:
+def test_xen_accepts_saved_guest(xen: XenVerifier, tmp_path: Path) -> None:
     path = tmp_path / "saved"
     path.write_bytes(written(epochs=0))
     code, output = xen.verdict(path, "xl")
     assert code == 0, output
 
 
-def test_xen_accepts_the_libxc_part_of_a_recording(xen: XenVerifier, tmp_path: Path) -> None:
+def test_xen_accepts_libxc_layer_of_remus_stream(xen: XenVerifier, tmp_path: Path) -> None:
     events, fault = fuzz.read([written(epochs=3)])
     assert fault is None
     inner = [
@@ -209,7 +208,7 @@ def test_xen_accepts_the_libxc_part_of_a_recording(xen: XenVerifier, tmp_path: P
 
 @pytest.mark.parametrize("name", ["hvm", "pv", "hvm v2", "pv v2", "hvm remus closed", "libxl"])
 @pytest.mark.parametrize("version", [2, 3])
-def test_xen_accepts_what_we_convert(name: str, version: int, xen: XenVerifier, tmp_path: Path) -> None:
+def test_xen_accepts_converted_stream(name: str, version: int, xen: XenVerifier, tmp_path: Path) -> None:
     events, _ = fuzz.read([fuzz.join(SAMPLES[name])])
     converter = Converter(version)
     contents = [content for event in events for content in converter.convert(event.content)]
@@ -220,8 +219,8 @@ def test_xen_accepts_what_we_convert(name: str, version: int, xen: XenVerifier, 
     assert code == 0, output
 
 
-def falsely_rejected(report: Report, events: list[StreamEvent]) -> bool:
-    """Is there a reason for which Xen's verifier rejects what Xen's receivers take?"""
+def falsely_rejected(report: VerifyReport, events: list[StreamEvent]) -> bool:
+    """Return whether the stream has a feature that Xen's verifier rejects although its receivers accept it."""
     records = [event.content for event in events if isinstance(event.content, Record)]
     return (
         any(one.layer is Layer.LIBXC and one.type & OPTIONAL for one in records)
@@ -235,8 +234,8 @@ def falsely_rejected(report: Report, events: list[StreamEvent]) -> bool:
 
 
 def compare(xen: XenVerifier, folder: Path, count: int) -> tuple[list[str], int]:
-    """Mutants that only Xen rejects, without an excuse; and how many both reject."""
-    # A sample which Xen's verifier rejects anyway says nothing about a mutation.
+    """Return the mutants that only Xen rejects, for no known reason, and the number that both reject."""
+    # A sample that Xen's verifier rejects anyway cannot test a mutation.
     names = [name for name in SAMPLES if name not in FALSELY_REJECTED]
     corpus = list(SAMPLES.values())
     mutants, streams = [], []
@@ -259,13 +258,13 @@ def compare(xen: XenVerifier, folder: Path, count: int) -> tuple[list[str], int]
 
 
 @pytest.mark.slow
-def test_what_xen_rejects_is_rejected(xen: XenVerifier, tmp_path: Path) -> None:
+def test_verifier_rejects_what_xen_rejects(xen: XenVerifier, tmp_path: Path) -> None:
     missed, both = compare(xen, tmp_path, MUTANTS)
     assert not missed
     assert both > MUTANTS // 3  # else the mutants prove nothing
 
 
-def test_a_verifier_that_overlooks_bodies_would_be_seen(
+def test_comparison_detects_verifier_without_body_rules(
     xen: XenVerifier, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("checkpointd.stream.rules._LIBXC", dict.fromkeys(RecordType, lambda _: ()))

@@ -1,4 +1,4 @@
-"""A guest's disks in memory, whose writes are recorded as whoever serves them does it (csrc/write_log.h)."""
+"""In-memory guest disks whose writes go into a real write log (csrc/write_log.h)."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ HEAD = struct.Struct("<IIQQQ")
 
 
 class Writer:
-    """The process that serves the disks, as far as the recorder knows it."""
+    """The NBD server's side of the write log."""
 
     def __init__(self, fd: int, wanted: int = -1) -> None:
         out = ffi.new("struct ck_write_log **")
         assert lib.ck_write_log_map(fd, wanted, out) == 0
-        self._recorder = ffi.gc(out[0], lib.ck_write_log_free)
-        self.state = lib.ck_write_log_state(self._recorder)
+        self._write_log = ffi.gc(out[0], lib.ck_write_log_free)
+        self.state = lib.ck_write_log_state(self._write_log)
 
     def write(self, disk: int, offset: int, data: bytes | int, patience_ns: int = 0) -> None:
-        """Write `data`, or as many zeros as it says."""
+        """Write `data`; an integer means that many zeros."""
         zeros = isinstance(data, int)
         size = data if isinstance(data, int) else len(data)
-        lib.ck_write_log_put(self._recorder, disk, offset, size, ffi.NULL if zeros else data, patience_ns)
+        lib.ck_write_log_put(self._write_log, disk, offset, size, ffi.NULL if zeros else data, patience_ns)
 
 
 def records(pieces: Iterable[memoryview]) -> list[tuple[int, int, bytes | int]]:
@@ -52,7 +52,7 @@ def records(pieces: Iterable[memoryview]) -> list[tuple[int, int, bytes | int]]:
 
 
 class FakeDisks:
-    """The disks of one guest. A copy goes on only by copy_some()."""
+    """The disks of one guest. A resync advances only with copy_some()."""
 
     def __init__(self, sizes: Iterable[int], ring_bytes: int = 2 << 20) -> None:
         self.content = [bytearray(size) for size in sizes]
@@ -61,33 +61,33 @@ class FakeDisks:
         self._writer = Writer(self._memory, self._wanted)
         self.write_log = WriteLog(self._memory)
         self.trackers: dict[int, Tracker] = {}
-        self.late: list[tuple[int, int, bytes]] = []  # writes that are recorded, and still on their way to the disk
+        self.late: list[tuple[int, int, bytes]] = []  # logged, but not yet on the disk
         self.regions: list[tuple[int, int]] = []  # disk and region that are still to be copied
 
     def write(self, disk: int, offset: int, data: bytes, *, late: bool = False) -> None:
-        """Write as the guest does. `late`: the write comes to the disk only with the next one, or with watch()."""
+        """Write as the guest does. `late`: the write reaches the disk only with the next one, or with watch()."""
         self._writer.write(disk, offset, data)
         self.late.append((disk, offset, data))
         if not late:
             self.settle()
 
     def settle(self) -> None:
-        """Let all writes that are on their way come to the disk."""
+        """Complete all late writes."""
         for disk, offset, data in self.late:
             self.content[disk][offset : offset + len(data)] = data
         self.late.clear()
 
     def detach(self) -> None:
-        """The engine has gone, and its copy with it."""
+        """Simulate the engine's exit, which cancels its resync."""
         self.regions = []
-        self._tell()
+        self._publish()
 
     def watch(self) -> None:
         self.settle()
 
     def copy(self, disk: int, regions: Iterable[int]) -> None:
         self.regions = sorted({(disk, region) for region in regions}.union(self.regions))
-        self._tell()
+        self._publish()
 
     def read(self, disk: int, region: int) -> bytes:
         return bytes(self.content[disk][region * REGION_BYTES : (region + 1) * REGION_BYTES])
@@ -97,7 +97,7 @@ class FakeDisks:
         for disk, region in self.regions[:regions]:
             self._writer.write(disk, region * REGION_BYTES, self.read(disk, region))
         del self.regions[:regions]
-        self._tell()
+        self._publish()
 
     def stall(self) -> None:
         return None
@@ -110,14 +110,14 @@ class FakeDisks:
         os.close(self._memory)
         os.close(self._wanted)
 
-    def _tell(self) -> None:
+    def _publish(self) -> None:
         if self.regions:
             self.write_log.set_copy_position(*self.regions[0])
         self._writer.state.copy_left = len(self.regions) * REGION_BYTES
 
 
 class FakeReader:
-    """Reads disks for a comparison when a test wants it: read_some()."""
+    """A DiskExecutor whose calls are run by FakeComparison.read_some()."""
 
     def __init__(self) -> None:
         self.calls: list[Callable[[], LocalChecksums | None]] = []
@@ -130,7 +130,7 @@ class FakeReader:
 
 
 class FakeComparison(RegionComparer):
-    """Compares a guest's disks with a standby's, which answers when a test wants it."""
+    """A RegionComparer whose secondary replies when the test calls answer()."""
 
     def __init__(self, disks: Disks, key: DigestKey) -> None:
         self.asked: list[RegionsRequest] = []
@@ -141,9 +141,7 @@ class FakeComparison(RegionComparer):
     def answer(
         self, volumes: Sequence[bytes | bytearray], epoch: int = 0, waiting: Iterable[tuple[int, int]] = ()
     ) -> None:
-        """Let the standby, which has these volumes, answer one question. `waiting`: disk and region of writes that it
-        has in memory.
-        """
+        """Reply to one request from these `volumes`. `waiting`: the (disk, region) pairs with unapplied writes."""
         if not self.asked:
             return
         wanted = self.asked.pop(0)
@@ -155,6 +153,6 @@ class FakeComparison(RegionComparer):
         self.on_remote(RegionsReply(wanted.number, epoch, b"".join(digests)), self._key)
 
     def read_some(self) -> None:
-        """Let the engine read the regions of one answer."""
+        """Read the local regions for one reply."""
         if self.reader.calls and (read := self.reader.calls.pop(0)()):
             self.on_local(read)

@@ -1,4 +1,4 @@
-"""Protection machines for tests: of a guest of six pages, with arenas of three."""
+"""Primary state machines for tests: a guest of six pages, with arenas of three."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def welcomed(**changes: Any) -> p.PrimaryMachine:
 def protected(**changes: Any) -> p.PrimaryMachine:
     """A machine that has just had its first epoch acked."""
     machine = welcomed(**changes)
-    if machine.policy.disks:  # the standby has all of them
+    if machine.policy.disks:  # the disks are already in sync
         machine.handle(e.Staged(0, 0), 0)
     steps = machine.handle(e.Staged(0, 0, 0), 0)
     (pause,) = [step for step in steps if isinstance(step, e.Checkpoint)]
@@ -50,8 +50,8 @@ def protected(**changes: Any) -> p.PrimaryMachine:
     return machine
 
 
-def ship_next(machine: p.PrimaryMachine) -> e.Checkpoint:
-    """The epoch after that of protected(), at 100 ms; its ack has not come."""
+def send_next(machine: p.PrimaryMachine) -> e.Checkpoint:
+    """Stage and deliver the next epoch after protected(), at 100 ms. It is not acked yet."""
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)

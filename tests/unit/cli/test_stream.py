@@ -246,7 +246,7 @@ def test_copy_does_not_replace_a_special_file(hvm: str, folder: Path, capsys: py
     os.mkfifo(pipe)
     assert stream("copy", hvm, pipe) == UsageError.exit_code
     assert pipe.is_fifo()
-    assert "not a regular file; use -" in capsys.readouterr().err
+    assert "not a regular file. Use -" in capsys.readouterr().err
 
 
 def test_interrupted_copy_leaves_no_file(folder: Path) -> None:
@@ -290,8 +290,8 @@ def test_consecutive_zstd_frames_are_one_stream(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "complaint"),
     [
-        (lambda packed: packed[:-1], "cut off"),
-        (lambda packed: packed[: len(packed) // 2], "cut off"),
+        (lambda packed: packed[:-1], "truncated"),
+        (lambda packed: packed[: len(packed) // 2], "truncated"),
         (lambda packed: b"no zstd at all" + packed, "not zstd, or damaged"),
         (lambda packed: packed + b"junk", "not zstd, or damaged"),
     ],
@@ -326,7 +326,9 @@ def test_oversized_zstd_window_is_rejected(folder: Path) -> None:
     compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
     bomb = folder / "window.zst"
     bomb.write_bytes(compressor.compress(bytes(1 << 20)) + compressor.flush())
-    with pytest.raises(StreamError, match="needs more than 128 MiB to undo: `zstd -d --long=31`"):
+    with pytest.raises(
+        StreamError, match=r"needs more than 128 MiB of memory\. Unpack the file with `zstd -d --long=31`"
+    ):
         list(files.read_chunks(str(bomb)))
 
 

@@ -31,7 +31,7 @@ class KillableWriter(Writer):
 
     def replace_writer(self) -> None:
         """Become the next writer."""
-        lib.ck_write_log_replace_writer(self._recorder)
+        lib.ck_write_log_replace_writer(self._write_log)
 
 
 @pytest.fixture

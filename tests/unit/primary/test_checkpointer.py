@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-@pytest.mark.parametrize("held", [False, True])
-def test_checkpoint_plugs_output_before_capture(*, held: bool) -> None:
+@pytest.mark.parametrize("buffering", [False, True])
+def test_checkpoint_plugs_output_before_capture(*, buffering: bool) -> None:
     """Also if the state machine assumes buffering, as after an internal error. Only plug() writes the state file that
     keeps output blocked after a crash of the engine.
     """
@@ -26,7 +26,7 @@ def test_checkpoint_plugs_output_before_capture(*, held: bool) -> None:
     calls.take.return_value = Mock(resume_status=0, status=0, closed=[7], pages=1, zeros=0, gone=0)
     calls.output.table = 1
     checkpointer = Checkpointer(Mock(output=calls.output), calls, None, Mock(), Mock(), Mock())
-    staged = checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=True, buffering=held))
+    staged = checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=True, buffering=buffering))
     assert isinstance(staged, e.Staged)
     assert staged.closed == 7
     assert calls.mock_calls[0] == call.output.plug()
@@ -64,7 +64,7 @@ def staged_with(
     return checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=bool(output_closed))), calls, checkpointer
 
 
-@pytest.mark.parametrize("output_closed", [[7], []], ids=["held", "cannot-be-held"])
+@pytest.mark.parametrize("output_closed", [[7], []], ids=["buffering", "unbuffered"])
 def test_checkpoint_includes_disk_writes_with_or_without_output(disks: FakeDisks, output_closed: list[int]) -> None:
     staged, _, checkpointer = staged_with(disks, output_closed)
     assert isinstance(staged, e.Staged)

@@ -169,7 +169,7 @@ def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("secondary", "domain", "held"),
+    ("secondary", "domain", "blocked"),
     [
         (Side.PEER, "the domain before the reboot", True),
         (Side.PEER, identity_of(guest("xen")), False),  # its engine has crashed, and the output is unchanged
@@ -178,10 +178,10 @@ def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_p
     ],
 )
 def test_protect_rebooted_guest_blocks_output_while_replica_may_exist(
-    tmp_path: Path, secondary: Side | None, domain: str, *, held: bool
+    tmp_path: Path, secondary: Side | None, domain: str, *, blocked: bool
 ) -> None:
     before = Ownership(UUID, 1, secondary=secondary, next_epoch=10_001, domain=domain)
-    assert attached(tmp_path, before=before).output.plug.called == held
+    assert attached(tmp_path, before=before).output.plug.called == blocked
 
 
 def test_protect_logs_unsafe_risks_first(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -23,7 +23,7 @@ from tests.fuzz import fuzz_stream as fuzz
 
 SAMPLES = fuzz.samples()
 
-# The same examples each time, and no limit of time for one: the machine may be busy.
+# Reproducible examples, and no deadline, because the machine may be busy.
 repeatable = settings(derandomize=True, deadline=None)
 
 
@@ -35,7 +35,7 @@ def read(data: bytes) -> list[StreamEvent]:
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_every_header_and_record_is_found_where_it_is(name: str) -> None:
+def test_reader_reports_position_of_every_item(name: str) -> None:
     offset = 0
     for event, (label, raw) in zip(read(fuzz.join(SAMPLES[name])), SAMPLES[name], strict=True):
         position = event.position
@@ -47,14 +47,14 @@ def test_every_header_and_record_is_found_where_it_is(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_octet_by_octet_gives_the_same_events(name: str) -> None:
+def test_reader_byte_by_byte_gives_same_events(name: str) -> None:
     data = fuzz.join(SAMPLES[name])
     assert fuzz.read(data[at : at + 1] for at in range(len(data))) == (read(data), None)
 
 
 @repeatable
 @given(st.sampled_from(sorted(SAMPLES)), st.data())
-def test_any_slicing_gives_the_same_events(name: str, data: st.DataObject) -> None:
+def test_reader_any_slicing_gives_same_events(name: str, data: st.DataObject) -> None:
     stream = fuzz.join(SAMPLES[name])
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=20)))
     edges = [0, *cuts, len(stream)]
@@ -62,7 +62,7 @@ def test_any_slicing_gives_the_same_events(name: str, data: st.DataObject) -> No
     assert fuzz.read(pieces) == (read(stream), None)
 
 
-def test_epochs_and_records_are_numbered_in_each_layer() -> None:
+def test_reader_numbers_epochs_and_records_per_layer() -> None:
     events = read(fuzz.join(SAMPLES["libxl colo"]))
     found = [
         (str(event.position.layer), event.position.record, event.position.epoch)
@@ -80,14 +80,14 @@ def test_epochs_and_records_are_numbered_in_each_layer() -> None:
     ]
 
 
-def test_an_event_outlives_the_slice_it_came_in() -> None:
+def test_event_outlives_input_buffer() -> None:
     slice_ = bytearray(fuzz.join(SAMPLES["hvm"]))
     events = list(StreamReader().feed(slice_))
     slice_[:] = bytes(len(slice_))
     assert events == read(fuzz.join(SAMPLES["hvm"]))
 
 
-def test_octets_behind_the_end_are_counted_not_kept() -> None:
+def test_reader_counts_trailing_bytes() -> None:
     reader = StreamReader()
     list(reader.feed(fuzz.join(SAMPLES["hvm"]) + b"abc"))
     list(reader.feed(bytes(100)))
@@ -96,7 +96,7 @@ def test_octets_behind_the_end_are_counted_not_kept() -> None:
     assert reader.trailing == 103
 
 
-# -- what cannot be read on ------------------------------------------------------------------------
+# -- parse errors ---------------------------------------------------------------------------------
 
 HVM = fuzz.join(fuzz.hvm_start())  # 40 bytes of headers, then records
 LIBXL = fuzz.join(fuzz.LIBXL_START)
@@ -107,11 +107,11 @@ LIBXL = fuzz.join(fuzz.LIBXL_START)
     [
         (b"", r"byte 0 .*the stream is empty"),
         (b"\xff\xff", r"byte 0 .*ends at byte 2, with at least 6 bytes"),
-        (b"not a stream at all", r"byte 0 .*begins no stream"),
-        (fuzz.join(SAMPLES["hvm remus"]) + b"Xen saved domain", "here begins another file of xl"),
-        (b"libvirt-xml\n \0 \r" + bytes(48), "`virsh restore` starts it"),
-        (zstandard.compress(b"Xen saved domain"), "`zstd -d` unpacks it"),
-        (gzip.compress(b"Xen saved domain", mtime=0), "`gunzip` unpacks it"),
+        (b"not a stream at all", r"byte 0 .*not an xl, libxl or libxc stream"),
+        (fuzz.join(SAMPLES["hvm remus"]) + b"Xen saved domain", "another xl file starts here"),
+        (b"libvirt-xml\n \0 \r" + bytes(48), "Use `virsh restore`"),
+        (zstandard.compress(b"Xen saved domain"), "Unpack it with `zstd -d`"),
+        (gzip.compress(b"Xen saved domain", mtime=0), "Unpack it with `gunzip`"),
         (b"Xen saved domain, XL format\n \0 \r", "file header of xl is damaged"),
         (fuzz.XL_HEADER[1][:32] + bytes.fromhex("01020304") + bytes(12), "big-endian"),
         (fuzz.XL_HEADER[1][:32] + bytes(16), "byte order mark 0x00000000"),
@@ -132,13 +132,13 @@ LIBXL = fuzz.join(fuzz.LIBXL_START)
         ),
     ],
 )
-def test_where_reading_ends_and_why(data: bytes, complaint: str) -> None:
+def test_reader_error_names_position_and_cause(data: bytes, complaint: str) -> None:
     _, error = fuzz.read([data])
     assert error is not None
     assert re.search(complaint, error), error
 
 
-def test_a_reader_that_has_given_up_stays_so() -> None:
+def test_reader_after_error_raises_same_error() -> None:
     reader = StreamReader()
     with pytest.raises(BrokenStreamError) as first:
         list(reader.feed(b"nonsense"))
@@ -152,7 +152,7 @@ def test_a_reader_that_has_given_up_stays_so() -> None:
 
 
 def peak_of(reader: StreamReader, data: bytes) -> int:
-    """The memory in bytes that feeding `data` takes at most, beyond what was taken before."""
+    """Return the peak of additional memory, in bytes, while feeding `data`."""
     tracemalloc.start()
     try:
         for _ in reader.feed(data):
@@ -164,7 +164,7 @@ def peak_of(reader: StreamReader, data: bytes) -> int:
 
 
 @pytest.mark.parametrize("length", [RECORD_MAX + 1, 0xFFFFFFFF])
-def test_a_length_beyond_the_limit_is_refused_before_memory_is_taken(length: int) -> None:
+def test_reader_rejects_excessive_length_before_allocating(length: int) -> None:
     reader = StreamReader()
     list(reader.feed(HVM))
     tracemalloc.start()
@@ -175,19 +175,19 @@ def test_a_length_beyond_the_limit_is_refused_before_memory_is_taken(length: int
     assert peak < 64 << 10
 
 
-def test_memory_is_taken_for_what_has_come_not_for_what_is_announced() -> None:
+def test_reader_allocates_for_received_not_declared_bytes() -> None:
     reader = StreamReader()
     list(reader.feed(HVM))
     assert peak_of(reader, RECORD_HEADER.pack(RecordType.HVM_CONTEXT, RECORD_MAX)) < 64 << 10
     assert peak_of(reader, bytes(1 << 20)) < 4 << 20
 
 
-def test_no_more_than_one_record_is_held() -> None:
+def test_reader_buffers_at_most_one_record() -> None:
     body = bytes(1 << 20)
     record = writer.record(RecordType.HVM_CONTEXT, body)
     reader = StreamReader()
     list(reader.feed(HVM))
-    # The one being assembled, the one its reader looks at, and what a growing bytearray has spare.
+    # The record being assembled, the one the caller holds, and the slack of a growing bytearray.
     assert peak_of(reader, record * 10) < 3 * len(body)
 
 
@@ -201,7 +201,7 @@ def seconds_byte_by_byte(size: int) -> float:
     return time.process_time() - started
 
 
-def test_octet_by_octet_stays_linear() -> None:
+def test_reader_byte_by_byte_takes_linear_time() -> None:
     # Eight times the bytes: eight times the time if linear, 64 times if each byte copied all.
     assert seconds_byte_by_byte(1 << 19) < 24 * seconds_byte_by_byte(1 << 16)
 
@@ -210,11 +210,11 @@ def test_octet_by_octet_stays_linear() -> None:
 
 
 @pytest.mark.slow
-def test_thousands_of_broken_streams_upset_nothing() -> None:
+def test_fuzzed_streams_cause_no_crash() -> None:
     fuzz.run(2000, seed=2026)
 
 
-def test_broken_streams_take_bounded_memory() -> None:
+def test_fuzzed_streams_take_bounded_memory() -> None:
     tracemalloc.start()
     try:
         fuzz.run(100, seed=2027)
@@ -224,14 +224,14 @@ def test_broken_streams_take_bounded_memory() -> None:
     assert peak < 16 << 20  # no mutant is longer than 100 KiB
 
 
-def test_the_mutants_are_of_both_kinds() -> None:
+def test_mutants_include_valid_and_invalid_streams() -> None:
     corpus = list(SAMPLES.values())
     rng = random.Random(1)
     verdicts = [verify([fuzz.mutate(rng.choice(corpus), corpus, rng)]).ok for _ in range(200)]
     assert 20 < verdicts.count(True) < 150
 
 
-def test_the_target_notices_a_reader_that_minds_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzz_target_detects_slice_dependent_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     feed = StreamReader.feed
 
     def forgetful(self: StreamReader, data: bytes) -> Any:

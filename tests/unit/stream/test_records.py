@@ -25,21 +25,21 @@ from checkpointd.stream.records import (
 )
 from checkpointd.util.errors import StreamError
 
-# The same examples each time, and no limit of time for one: the machine may be busy.
+# Reproducible examples, and no deadline, because the machine may be busy.
 repeatable = settings(derandomize=True, deadline=None)
 U8, U32, U64 = (st.integers(0, (1 << bits) - 1) for bits in (8, 32, 64))
 
-# -- golden octets ---------------------------------------------------------------------------------
+# -- golden bytes ----------------------------------------------------------------------------------
 
 
-def test_headers_are_those_of_xen() -> None:
+def test_libxc_headers_match_xen() -> None:
     raw = writer.headers(DomainType.HVM, version=3, xen=(4, 17))
     assert raw == bytes.fromhex(
         "ffffffffffffffff 58454e46 00000003 0000 0000 0000000002000000 0c00 0000 04000000 11000000"
     )
 
 
-def test_libxl_and_xl_headers_are_those_of_xen() -> None:
+def test_libxl_and_xl_headers_match_xen() -> None:
     assert LibxlHeader().pack() == b"LibxlFmt" + bytes.fromhex("00000002 00000000")
     assert XlHeader.with_config("{}").pack() == (
         b"Xen saved domain, xl format\n \0 \r" + bytes.fromhex("04030201 03000000 00000000 07000000 03000000") + b"{}\0"
@@ -58,16 +58,16 @@ def test_libxl_and_xl_headers_are_those_of_xen() -> None:
         (Emulator(2, 0, b"x"), "02000000 00000000 78"),
     ],
 )
-def test_bodies_have_the_layout_of_the_spec(body: bodies.Body, raw: str) -> None:
+def test_body_layout_matches_spec(body: bodies.Body, raw: str) -> None:
     assert body.pack() == bytes.fromhex(raw)
 
 
-def test_records_are_padded_to_eight_octets() -> None:
+def test_record_is_padded_to_eight_bytes() -> None:
     assert writer.record(RecordType.HVM_CONTEXT, b"abc") == b"\x09\0\0\0\x03\0\0\0abc\0\0\0\0\0"
     assert writer.record(RecordType.END) == bytes(8)
 
 
-def test_xenstore_data_is_keys_and_values_each_with_a_nul() -> None:
+def test_pack_xenstore_terminates_keys_and_values() -> None:
     assert pack_xenstore([("a/b", "1"), ("c", "")]) == b"a/b\x001\0c\0\0"
 
 
@@ -123,7 +123,7 @@ def test_every_record_type_has_a_round_trip() -> None:
 
 @repeatable
 @given(st.data(), st.sampled_from(RecordType), st.sampled_from((2, 3)))
-def test_what_is_written_is_read_back(data: st.DataObject, kind: RecordType, version: int) -> None:
+def test_record_round_trip(data: st.DataObject, kind: RecordType, version: int) -> None:
     body = data.draw(BODIES[kind])
     stream = writer.headers(DomainType.HVM, version=version) + writer.record(kind, body.pack())
     parser = reader.StreamReader()
@@ -138,10 +138,10 @@ def test_what_is_written_is_read_back(data: st.DataObject, kind: RecordType, ver
 
 @repeatable
 @given(st.lists(U64, min_size=1, max_size=40))
-def test_census_counts_as_one_would_by_hand(words: list[int]) -> None:
+def test_census_matches_naive_count(words: list[int]) -> None:
     types = [word >> 60 for word in words]
     expected = {kind: types.count(kind) for kind in set(types)}
-    found = bodies.census(memoryview(struct.pack(f"<{len(words)}Q", *words)))
+    found = bodies.count_pages(memoryview(struct.pack(f"<{len(words)}Q", *words)))
     assert found.types == expected
     assert found.reserved == any(word >> 52 & 0xFF for word in words)
     assert found.pages == sum(kind in TYPES_WITH_DATA for kind in types)
@@ -174,7 +174,7 @@ def test_page_data_copies_no_page() -> None:
         (RecordType.X86_MSR_POLICY, bytes(15)),
     ],
 )
-def test_bodies_of_impossible_size_are_refused(kind: RecordType, body: bytes) -> None:
+def test_decode_rejects_impossible_size(kind: RecordType, body: bytes) -> None:
     with pytest.raises(StreamError):
         bodies.decode(kind, body)
 
@@ -184,7 +184,7 @@ def test_bodies_of_impossible_size_are_refused(kind: RecordType, body: bytes) ->
 
 @repeatable
 @given(st.lists(st.tuples(U32, st.binary(max_size=40)), max_size=6))
-def test_records_are_split_as_they_were_joined(records: list[tuple[int, bytes]]) -> None:
+def test_split_records_round_trip(records: list[tuple[int, bytes]]) -> None:
     joined = b"".join(writer.record(kind, body) for kind, body in records)
     assert [(kind, bytes(body)) for kind, body in split_records(joined)] == records
 
@@ -198,12 +198,12 @@ def test_records_are_split_as_they_were_joined(records: list[tuple[int, bytes]])
         (b"\x09\0\0\0\xff\xff\xff\xff", "does not fit"),
     ],
 )
-def test_a_spoilt_tail_is_refused(tail: bytes, complaint: str) -> None:
+def test_split_records_rejects_corrupt_buffer(tail: bytes, complaint: str) -> None:
     with pytest.raises(StreamError, match=complaint):
         split_records(tail)
 
 
-def test_the_writer_counts_padding_where_xen_does() -> None:
+def test_record_header_rejects_length_over_limit() -> None:
     assert writer.record_header(1, RECORD_MAX)
     with pytest.raises(StreamError, match="over the limit"):
         writer.record_header(1, RECORD_MAX + 1)
@@ -219,7 +219,7 @@ def page(number: int) -> bytes:
     return struct.pack("<I", number) * (PAGE_SIZE // 4)
 
 
-def test_an_image_comes_back_page_by_page(tmp_path: Path) -> None:
+def test_image_round_trip(tmp_path: Path) -> None:
     many = list(range(100, 100 + BATCH_MAX + 1))
     batches: list[tuple[list[int], bytes]] = [
         ([0xF << 60 | 9, 3, 0xD << 60 | 8], page(3)),
@@ -242,7 +242,7 @@ def test_an_image_comes_back_page_by_page(tmp_path: Path) -> None:
     assert seen == {9: (0xF, None), 8: (0xD, None), 3: (0, page(33)), **{number: (0, page(number)) for number in many}}
 
 
-def test_an_image_has_records_no_longer_than_xens() -> None:
+def test_write_image_limits_records_to_batch_max() -> None:
     file = io.BytesIO()
     writer.write_image(file, STATIC, [(range(2500), bytes(2500 * PAGE_SIZE))], TAIL)
     records = split_records(file.getvalue()[len(STATIC) :])
@@ -256,13 +256,13 @@ def test_an_image_has_records_no_longer_than_xens() -> None:
         (lambda static, pages, tail: (static[:40], pages, tail), "STATIC_DATA_END"),
         (lambda static, pages, tail: (static[8:], pages, tail), "begin with the image"),
         (lambda static, pages, tail: (static, pages, tail[:-4]), "does not fit"),
-        (lambda static, pages, tail: (static, pages, tail + bytes(8)), "no place in the tail"),
+        (lambda static, pages, tail: (static, pages, tail + bytes(8)), "not allowed in the tail"),
         (lambda static, pages, tail: (static, [([1], b"")], tail), "too few pages"),
         (lambda static, pages, tail: (static, [([], page(1))], tail), "too many"),
         (lambda static, pages, tail: (static, [([7 << 60], b"")], tail), "reserved type 7"),
     ],
 )
-def test_an_image_that_could_not_be_read_is_not_written(
+def test_write_image_rejects_invalid_input(
     spoil: Callable[..., tuple[bytes, list[tuple[list[int], bytes]], bytes]], complaint: str
 ) -> None:
     with pytest.raises(StreamError, match=complaint):
@@ -273,13 +273,13 @@ def test_an_image_that_could_not_be_read_is_not_written(
     ("stream", "complaint"),
     [
         (STATIC + TAIL, "without END"),
-        (STATIC + TAIL[:-1], "cut off"),
-        (STATIC + TAIL + writer.record(RecordType.CHECKPOINT), "no plain libxc image"),
+        (STATIC + TAIL[:-1], "truncated"),
+        (STATIC + TAIL + writer.record(RecordType.CHECKPOINT), "not a plain libxc image"),
         (STATIC + writer.record(RecordType.PAGE_DATA, bytes(8)), "count is 0"),
-        (b"nonsense", "begins no stream"),
+        (b"nonsense", "not an xl, libxl or libxc stream"),
     ],
 )
-def test_what_is_no_image_is_not_read(tmp_path: Path, stream: bytes, complaint: str) -> None:
+def test_read_image_rejects_anything_but_plain_image(tmp_path: Path, stream: bytes, complaint: str) -> None:
     path = tmp_path / "image"
     path.write_bytes(stream)
     with pytest.raises(StreamError, match=complaint):

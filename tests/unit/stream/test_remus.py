@@ -30,7 +30,7 @@ def words(*numbers: int) -> bytes:
 
 
 class Output:
-    """Keeps what was written, piece by piece."""
+    """Collects the written chunks."""
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
@@ -56,27 +56,26 @@ def out() -> Output:
 
 
 def devices(number: int) -> bytes:
-    """The state of a device model, which only the guest of some epochs has."""
+    """Return a device model record for odd epochs, and nothing for even ones."""
     emulator = Emulator(EmulatorId.QEMU_UPSTREAM, 0, b"QEVM" + bytes([number]))
     return record(LibxlType.EMULATOR_CONTEXT, emulator.pack()) * (number % 2)
 
 
 def end_epoch(out: Output, number: int) -> None:
-    out.stream.tail(tail(number), devices(number))
-    out.stream.end_epoch()
+    out.stream.end_epoch(tail(number), devices(number))
 
 
-def test_epochs_are_framed_as_libxl_reads_them(out: Output) -> None:
+def test_epochs_form_valid_libxl_stream(out: Output) -> None:
     for number in (1, 2, 3):
         out.stream.pages(fuzz.pages(0, 1, seed=number)[1])
         end_epoch(out, number)
     report = verify([out.raw])
     assert report.ok, report.findings
     assert report.formats == [Layer.XL, Layer.LIBXL, Layer.LIBXC]
-    assert (report.shape, report.whole_epochs, report.notes) == (Shape.CHECKPOINTED, 3, 0)
+    assert (report.shape, report.complete_epochs, report.notes) == (Shape.CHECKPOINTED, 3, 0)
 
 
-def test_an_image_is_plain_and_closed(out: Output) -> None:
+def test_end_writes_plain_closed_image(out: Output) -> None:
     out.stream.pages(fuzz.pages(0, 1)[1])
     out.stream.end(tail(1), devices(1))
     report = verify([out.raw])
@@ -84,16 +83,15 @@ def test_an_image_is_plain_and_closed(out: Output) -> None:
     assert (report.shape, report.closed, report.notes) == (Shape.PLAIN, True, 0)
 
 
-def test_the_record_that_makes_an_epoch_whole_leaves_alone(out: Output) -> None:
-    """The rest can be on the disk before."""
-    out.stream.pages(fuzz.pages(0)[1])
+def test_end_epoch_writes_context_devices_and_checkpoint_records() -> None:
+    out = Output()
     end_epoch(out, 1)
-    assert out.pieces[-2:] == [tail(1) + record(RecordType.CHECKPOINT) + devices(1), record(LibxlType.CHECKPOINT_END)]
+    assert out.raw == tail(1) + record(RecordType.CHECKPOINT) + devices(1) + record(LibxlType.CHECKPOINT_END)
     assert seal(devices(1)) == out.raw[-len(seal(devices(1))) :]
 
 
 @pytest.mark.parametrize("count", [0, 1, 255, 256, 257, 1025])
-def test_zero_pages_are_pages_of_zeros(out: Output, count: int) -> None:
+def test_zero_writes_zero_filled_pages(out: Output, count: int) -> None:
     begun = len(out.records())
     out.stream.zero(words(*range(count)))
     found = [bodies.PageData.unpack(one.body) for one in out.records()[begun:]]
@@ -103,15 +101,15 @@ def test_zero_pages_are_pages_of_zeros(out: Output, count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 1024, 1025, 3000])
-def test_pages_that_have_gone_carry_no_data(out: Output, count: int) -> None:
+def test_unpopulated_writes_no_page_data(out: Output, count: int) -> None:
     begun = len(out.records())
-    out.stream.gone(words(*(XTAB | pfn for pfn in range(count))))
+    out.stream.unpopulated(words(*(XTAB | pfn for pfn in range(count))))
     found = [bodies.PageData.unpack(one.body) for one in out.records()[begun:]]
     assert [(pfn, kind) for data in found for pfn, kind, _ in data] == [(pfn, 0xF) for pfn in range(count)]
     assert all(len(data.words) <= 8 * 1024 for data in found)
 
 
-def test_words_may_come_as_any_octets(out: Output) -> None:
+def test_zero_accepts_any_buffer_type(out: Output) -> None:
     before = len(out.raw)
     out.stream.zero(memoryview(words(1, 2)).cast("Q"))
     first = out.raw[before:]
@@ -127,7 +125,7 @@ def test_words_may_come_as_any_octets(out: Output) -> None:
         fuzz.pages(*(XTAB | pfn for pfn in range(1025)))[1],
     ],
 )
-def test_what_is_no_batch_of_pages_is_refused(out: Output, page_data: bytes) -> None:
+def test_pages_rejects_invalid_record(out: Output, page_data: bytes) -> None:
     before = out.raw
     with pytest.raises(StreamError, match="PAGE_DATA"):
         out.stream.pages(page_data)
@@ -135,15 +133,15 @@ def test_what_is_no_batch_of_pages_is_refused(out: Output, page_data: bytes) -> 
 
 
 @pytest.mark.parametrize("kind", [RecordType.END, RecordType.CHECKPOINT, 1 << 31])
-def test_what_would_spoil_an_epoch_is_refused_in_its_tail(out: Output, kind: int) -> None:
+def test_tail_with_forbidden_record_is_rejected(out: Output, kind: int) -> None:
     before = out.raw
-    for end in (out.stream.tail, out.stream.end):
-        with pytest.raises(StreamError, match="no place in the tail"):
+    for end in (out.stream.end_epoch, out.stream.end):
+        with pytest.raises(StreamError, match="not allowed in the tail"):
             end(tail(1) + record(kind))
     assert out.raw == before
 
 
-def test_static_records_without_their_end_are_refused() -> None:
+def test_begin_rejects_missing_static_data_end() -> None:
     output = Output()
     with pytest.raises(StreamError, match="STATIC_DATA_END"):
         output.stream.begin(CONFIG, STATIC[:-8])

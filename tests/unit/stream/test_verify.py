@@ -12,7 +12,7 @@ from checkpointd.stream import bodies
 from checkpointd.stream.libxl import Emulator, LibxlType, XlHeader
 from checkpointd.stream.records import BATCH_MAX, PAGE_SIZE, RecordType
 from checkpointd.stream.rules import Severity
-from checkpointd.stream.verify import FINDINGS_MAX, Report, Shape, verify
+from checkpointd.stream.verify import FINDINGS_MAX, Shape, VerifyReport, verify
 from checkpointd.stream.writer import record
 from tests.fuzz import fuzz_stream as fuzz
 
@@ -22,15 +22,15 @@ SAMPLES = fuzz.samples()
 R = RecordType
 
 
-def judge(parts: Parts) -> Report:
+def check(parts: Parts) -> VerifyReport:
     return verify([fuzz.join(parts)])
 
 
-def errors(report: Report) -> list[str]:
+def errors(report: VerifyReport) -> list[str]:
     return [str(finding) for finding in report.findings if finding.severity is Severity.ERROR]
 
 
-def notes(report: Report) -> list[str]:
+def notes(report: VerifyReport) -> list[str]:
     return [str(finding) for finding in report.findings if finding.severity is Severity.NOTE]
 
 
@@ -38,8 +38,8 @@ def notes(report: Report) -> list[str]:
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_samples_are_faultless(name: str) -> None:
-    report = judge(SAMPLES[name])
+def test_samples_have_no_findings(name: str) -> None:
+    report = check(SAMPLES[name])
     assert report.ok
     assert not report.findings
     assert report.nbytes == len(fuzz.join(SAMPLES[name]))
@@ -56,30 +56,30 @@ def test_samples_are_faultless(name: str) -> None:
         ("xl", Shape.PLAIN, True, 0, ["xl", "libxl", "libxc"]),
     ],
 )
-def test_the_report_says_what_it_was(name: str, shape: Shape, closed: bool, epochs: int, formats: list[str]) -> None:
-    report = judge(SAMPLES[name])
-    assert (report.shape, report.closed, report.whole_epochs) == (shape, closed, epochs)
+def test_report_describes_stream(name: str, shape: Shape, closed: bool, epochs: int, formats: list[str]) -> None:
+    report = check(SAMPLES[name])
+    assert (report.shape, report.closed, report.complete_epochs) == (shape, closed, epochs)
     assert report.formats == formats
 
 
 @pytest.mark.parametrize("name", ["hvm remus", "pv remus", "libxl remus", "libxl colo"])
-def test_a_checkpointed_stream_may_stop_behind_each_whole_epoch_and_only_there(name: str) -> None:
+def test_checkpointed_stream_may_stop_only_after_complete_epoch(name: str) -> None:
     parts = SAMPLES[name]
     last = "libxl CHECKPOINT_END" if name.startswith("libxl") else "CHECKPOINT"
     accepted = []
     for count in range(1, len(parts) + 1):
-        report = judge(parts[:count])
+        report = check(parts[:count])
         if report.ok:
             accepted.append(count)
-        assert report.whole_epochs == sum(label == last for label, _ in parts[:count])
+        assert report.complete_epochs == sum(label == last for label, _ in parts[:count])
     ends = [at + 1 for at, (label, _) in enumerate(parts) if label == last]
-    if name == "libxl colo":  # the state that announces the next epoch is still between two
+    if name == "libxl colo":  # CHECKPOINT_STATE is also between two epochs
         ends.insert(2, ends[1] + 1)
     assert accepted == ends
 
 
 @pytest.mark.parametrize("name", ["hvm", "pv", "libxl", "libxl remus", "libxl colo", "xl"])
-def test_a_stream_cut_anywhere_within_an_item_is_found_with_its_octet(name: str) -> None:
+def test_truncation_is_reported_with_offset(name: str) -> None:
     parts = SAMPLES[name]
     offset = 0
     for label, raw in parts:
@@ -164,9 +164,9 @@ BROKEN: dict[str, tuple[Parts, str]] = {
     "xl optional": (poke("xl", "xl header", 40, "01"), "unknown optional flags 0x1"),
     "xl legacy": (poke("xl", "xl header", 36, "01"), "flag STREAMv2 is missing"),
     "xl no NUL": (edit("xl", "xl header", lambda _: NO_NUL.pack()), "does not end with a NUL"),
-    "xl no JSON": (edit("xl", "xl header", lambda _: NO_JSON.pack()), "no JSON"),
-    "xl deep JSON": (edit("xl", "xl header", lambda _: DEEP_JSON.pack()), "no JSON"),
-    "xl length": (poke("xl", "xl header", 48, "00"), "configuration announces 0"),
+    "xl no JSON": (edit("xl", "xl header", lambda _: NO_JSON.pack()), "not valid JSON"),
+    "xl deep JSON": (edit("xl", "xl header", lambda _: DEEP_JSON.pack()), "not valid JSON"),
+    "xl length": (poke("xl", "xl header", 48, "00"), "configuration declares 0"),
     "xl libxc": ([fuzz.XL_HEADER, *SAMPLES["hvm"]], "libxl stream should follow"),
     # single records of libxc
     "unknown record": (before("hvm", "END", ("x", record(0x13))), "unknown mandatory record type 0x13"),
@@ -177,7 +177,7 @@ BROKEN: dict[str, tuple[Parts, str]] = {
     "PAGE_DATA short": (body("hvm", "PAGE_DATA", bytes(4)), "too few for its count"),
     "PAGE_DATA count 0": (body("hvm", "PAGE_DATA", bytes(8)), "count is 0"),
     "PAGE_DATA reserved": (poke("hvm", "PAGE_DATA", 12, "01"), "reserved field is not zero"),
-    "PAGE_DATA count": (poke("hvm", "PAGE_DATA", 8, "ffffff7f"), "announces 2147483647 entries"),
+    "PAGE_DATA count": (poke("hvm", "PAGE_DATA", 8, "ffffff7f"), "declares 2147483647 entries"),
     "PAGE_DATA few pages": (body("hvm", "PAGE_DATA", words(1)), "1 of which|1 entries"),
     "PAGE_DATA XTAB page": (body("hvm", "PAGE_DATA", words(0xF << 60) + LONG), "0 have data"),
     "PAGE_DATA BROKEN page": (body("hvm", "PAGE_DATA", words(0xD << 60) + LONG), "0 have data"),
@@ -193,11 +193,11 @@ BROKEN: dict[str, tuple[Parts, str]] = {
     "P2M length": (body("pv", "X86_PV_P2M_FRAMES", bytes(4)), "not 8 and a multiple of 8"),
     "P2M frames": (body("pv", "X86_PV_P2M_FRAMES", struct.pack("<IIQ", 0, 600, 7)), "need 2 frames, 24 bytes"),
     "P2M 32 bit": (body("pv v2", "X86_PV_P2M_FRAMES", struct.pack("<IIQ", 0, 1024, 7)), "32-bit guest need 2 frames"),
-    "P2M order": (body("pv", "X86_PV_P2M_FRAMES", struct.pack("<IIQ", 9, 8, 7)), "is behind end"),
+    "P2M order": (body("pv", "X86_PV_P2M_FRAMES", struct.pack("<IIQ", 9, 8, 7)), "is greater than end"),
     "pfn beyond p2m": (before("pv", "X86_TSC_INFO", rec(R.PAGE_DATA, words(601) + LONG)), "pfn 0x259 is beyond"),
     "vcpu short": (body("pv", "X86_PV_VCPU_MSRS", bytes(4)), "too few for the vcpu"),
     "vcpu reserved": (poke("pv", "X86_PV_VCPU_XSAVE", 12, "01"), "reserved field"),
-    "vcpu context": (body("pv", "X86_PV_VCPU_BASIC", bytes(2808)), "64-bit guest's has 5176"),
+    "vcpu context": (body("pv", "X86_PV_VCPU_BASIC", bytes(2808)), "64-bit guest's record has 5176"),
     "vcpu context 32": (body("pv v2", "X86_PV_VCPU_BASIC", bytes(5176)), "32-bit .* 2808"),
     "vcpu extended": (body("pv", "X86_PV_VCPU_EXTENDED", bytes(144)), "more than 136"),
     "vcpu xsave": (body("pv", "X86_PV_VCPU_XSAVE", bytes(16)), "fewer than 24"),
@@ -208,10 +208,10 @@ BROKEN: dict[str, tuple[Parts, str]] = {
     "HVM_CONTEXT": (body("hvm", "HVM_CONTEXT", b""), "no registers"),
     "HVM_PARAMS short": (body("hvm", "HVM_PARAMS", b""), "too few for its count"),
     "HVM_PARAMS reserved": (poke("hvm", "HVM_PARAMS", 12, "01"), "reserved field"),
-    "HVM_PARAMS count": (poke("hvm", "HVM_PARAMS", 8, "03"), "3 parameters make 56"),
-    "CPUID length": (body("hvm", "X86_CPUID_POLICY", bytes(25)), "multiple of 24 above 0"),
-    "CPUID empty": (body("hvm", "X86_CPUID_POLICY", b""), "multiple of 24 above 0"),
-    "MSR length": (body("hvm", "X86_MSR_POLICY", bytes(8)), "multiple of 16 above 0"),
+    "HVM_PARAMS count": (poke("hvm", "HVM_PARAMS", 8, "03"), "3 parameters need 56"),
+    "CPUID length": (body("hvm", "X86_CPUID_POLICY", bytes(25)), "positive multiple of 24"),
+    "CPUID empty": (body("hvm", "X86_CPUID_POLICY", b""), "positive multiple of 24"),
+    "MSR length": (body("hvm", "X86_MSR_POLICY", bytes(8)), "positive multiple of 16"),
     "CPUID in v2": (before("hvm v2", "PAGE_DATA", SAMPLES["hvm"][2]), "belongs to version 3"),
     "MSR in v2": (before("hvm v2", "PAGE_DATA", SAMPLES["hvm"][3]), "belongs to version 3"),
     "static end in v2": (before("hvm v2", "PAGE_DATA", SAMPLES["hvm"][4]), "belongs to version 3"),
@@ -221,12 +221,12 @@ BROKEN: dict[str, tuple[Parts, str]] = {
     "headers and END": ([*SAMPLES["hvm"][:2], fuzz.END], r"\(END\).*no STATIC_DATA_END"),
     "static end twice": (before("hvm", "HVM_CONTEXT", rec(R.STATIC_DATA_END)), "second time"),
     "static repeated": (before("hvm remus", "HVM_CONTEXT", SAMPLES["hvm"][2]), "second time"),
-    "static late": (moved("hvm", "STATIC_DATA_END", "X86_MSR_POLICY"), "behind STATIC_DATA_END"),
-    "PV in HVM": (before("hvm", "END", rec(R.SHARED_INFO, LONG)), "domain header says HVM"),
-    "HVM in PV": (before("pv", "END", rec(R.HVM_CONTEXT, b"x")), "domain header says PV"),
+    "static late": (moved("hvm", "STATIC_DATA_END", "X86_MSR_POLICY"), "after STATIC_DATA_END"),
+    "PV in HVM": (before("hvm", "END", rec(R.SHARED_INFO, LONG)), "domain header declares HVM"),
+    "HVM in PV": (before("pv", "END", rec(R.HVM_CONTEXT, b"x")), "domain header declares PV"),
     "PV_INFO missing": (without("pv", "X86_PV_INFO"), "no X86_PV_INFO before it"),
     "P2M missing": (without("pv", "X86_PV_P2M_FRAMES"), "no X86_PV_P2M_FRAMES before it"),
-    "P2M late": (before("pv", "END", SAMPLES["pv"][5]), "comes again behind PAGE_DATA"),
+    "P2M late": (before("pv", "END", SAMPLES["pv"][5]), "occurs again after PAGE_DATA"),
     "vcpu early": (moved("pv", "X86_PV_VCPU_BASIC", "PAGE_DATA"), "no PAGE_DATA before it"),
     "no registers": (without("hvm", "HVM_CONTEXT"), r"\(END\).*no HVM_CONTEXT"),
     "no registers in an epoch": (
@@ -248,20 +248,20 @@ BROKEN: dict[str, tuple[Parts, str]] = {
     ),
     "no END": (SAMPLES["hvm"][:-1], "stops here, without END"),
     "headers alone": (SAMPLES["hvm"][:2], "stops here, without END"),
-    "behind END": ([*SAMPLES["hvm"], fuzz.END], "8 bytes follow the last END"),
+    "after END": ([*SAMPLES["hvm"], fuzz.END], "8 bytes follow the last END"),
     "mid-epoch": (
         [*SAMPLES["hvm remus"], *fuzz.hvm_epoch(4)],
-        "epoch 4: the stream stops in mid-epoch, before CHECKPOINT; 3 whole epochs",
+        "epoch 4: the stream stops in mid-epoch, before CHECKPOINT; 3 complete epochs",
     ),
     "no CHECKPOINT_END": (
         SAMPLES["libxl remus"][:-1],
-        "epoch 2: the stream stops in mid-epoch, before CHECKPOINT_END; 1 whole",
+        "epoch 2: the stream stops in mid-epoch, before CHECKPOINT_END; 1 complete",
     ),
     "libxl END in mid-epoch": (
         [*SAMPLES["libxl remus"][:-1], fuzz.LIBXL_END],
         r"libxl .*\(END\), epoch 2: END in mid-epoch",
     ),
-    "CHECKPOINT_END behind END": (before("libxl", "libxl END", fuzz.CHECKPOINT_END), "no libxc CHECKPOINT before it"),
+    "CHECKPOINT_END after END": (before("libxl", "libxl END", fuzz.CHECKPOINT_END), "no libxc CHECKPOINT before it"),
     # single records of libxl, and their order
     "libxl unknown": (before("libxl", "libxl END", ("x", record(6))), "unknown type 0x6"),
     "libxl optional": (before("libxl", "libxl END", ("x", record(0x80000001))), "refuses it, marked optional or not"),
@@ -281,13 +281,13 @@ BROKEN: dict[str, tuple[Parts, str]] = {
             (b"\0b\0", "xenstore key ''"),
         )
     },
-    "xenstore huge": (body("libxl xenstore", "libxl EMULATOR_XENSTORE_DATA", bytes(5 << 20)), "no model has 4194304"),
+    "xenstore huge": (body("libxl xenstore", "libxl EMULATOR_XENSTORE_DATA", bytes(5 << 20)), "the limit is 4194304"),
     "emulator of a PV guest": (before("libxl pv", "libxl END", fuzz.EMULATOR), "PV guest has no"),
-    "emulator twice": (before("libxl", "libxl END", fuzz.EMULATOR), "comes twice in one epoch"),
+    "emulator twice": (before("libxl", "libxl END", fuzz.EMULATOR), "occurs twice in one epoch"),
     "no LIBXC_CONTEXT": ([fuzz.LIBXL_START[0], fuzz.LIBXL_END], "no LIBXC_CONTEXT before it"),
     "LIBXC_CONTEXT twice": (
         before("libxl", "libxl END", *SAMPLES["libxl"][1:-2]),
-        r"\(LIBXC_CONTEXT\).*comes a second time",
+        r"\(LIBXC_CONTEXT\).*occurs a second time",
     ),
     "context per epoch": (
         [*SAMPLES["libxl remus"], *SAMPLES["libxl remus"][1:]],
@@ -304,22 +304,22 @@ BROKEN: dict[str, tuple[Parts, str]] = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_what_is_broken_is_found(name: str) -> None:
+def test_invalid_stream_is_reported(name: str) -> None:
     parts, complaint = BROKEN[name]
-    report = judge(parts)
+    report = check(parts)
     assert not report.ok
     assert any(re.search(complaint, text) for text in errors(report)), errors(report)
 
 
 NOTED: dict[str, tuple[Parts, str]] = {
-    "converted": (poke("hvm", "domain header", 8, "00000000"), "made by the converter"),
+    "converted": (poke("hvm", "domain header", 8, "00000000"), "converted from a legacy stream"),
     "optional": (before("hvm", "PAGE_DATA", OPTIONAL), "optional record of type 0x80000001"),
     "count": (body("hvm", "PAGE_DATA", words(*[0xF << 60] * (BATCH_MAX + 1))), "1025 entries; Xen's sender"),
     "XALLOC": (body("hvm", "PAGE_DATA", words(0xE << 60)), "XALLOC"),
     "empty params": (body("hvm", "HVM_PARAMS", bytes(8)), "Xen 4.6 to 4.8 sent such"),
     "empty vcpu record": (body("pv", "X86_PV_VCPU_MSRS", bytes(8)), "Xen 4.6 to 4.8 sent such"),
     "P2M twice": (before("pv", "PAGE_DATA", SAMPLES["pv"][5]), "Xen's sender sends one"),
-    "no xenstore": (body("libxl xenstore", "libxl EMULATOR_XENSTORE_DATA", bytes(8)), "leave"),
+    "no xenstore": (body("libxl xenstore", "libxl EMULATOR_XENSTORE_DATA", bytes(8)), "senders omit"),
     "emulator index": (poke("libxl", "libxl EMULATOR_CONTEXT", 12, "01"), "index 1"),
     "emulator order": (before("libxl", "libxl END", fuzz.XENSTORE), "libxl sends it before"),
     "no JSON flag": (poke("xl", "xl header", 36, "02"), "older than JSON"),
@@ -327,9 +327,9 @@ NOTED: dict[str, tuple[Parts, str]] = {
 
 
 @pytest.mark.parametrize("name", NOTED)
-def test_what_receivers_take_is_noted_not_refused(name: str) -> None:
+def test_tolerated_deviation_is_note_not_error(name: str) -> None:
     parts, remark = NOTED[name]
-    report = judge(parts)
+    report = check(parts)
     assert report.ok, errors(report)
     assert any(re.search(remark, text) for text in notes(report)), notes(report)
 
@@ -337,28 +337,28 @@ def test_what_receivers_take_is_noted_not_refused(name: str) -> None:
 # -- many things wrong -----------------------------------------------------------------------------
 
 
-def test_all_findings_are_gathered_with_their_places() -> None:
+def test_all_findings_are_collected_with_positions() -> None:
     parts = poke("hvm remus", "image header", 20, "00000001")
     parts += [("x", record(0x13)), ("y", record(0x14)), *fuzz.hvm_epoch(4)]
     offset = len(fuzz.join(SAMPLES["hvm remus"]))
-    report = judge(parts)
+    report = check(parts)
     assert [finding.position.offset for finding in report.findings] == [0, offset, offset + 8, len(fuzz.join(parts))]
     assert {finding.position.epoch for finding in report.findings[1:]} == {4}
 
 
-def test_a_guest_of_unknown_type_is_not_asked_for_registers() -> None:
-    assert len(errors(judge(poke("hvm", "domain header", 0, "03")))) == 1
+def test_unknown_domain_type_gives_single_error() -> None:
+    assert len(errors(check(poke("hvm", "domain header", 0, "03")))) == 1
 
 
 def test_findings_are_bounded_and_counted() -> None:
     many = FINDINGS_MAX + 500
-    report = judge(before("hvm", "END", *[("x", record(0x13))] * many))
+    report = check(before("hvm", "END", *[("x", record(0x13))] * many))
     assert report.errors == many
     assert len(report.findings) == FINDINGS_MAX
 
 
-def test_a_missing_static_end_is_told_once_not_for_every_record() -> None:
-    report = judge(before("hvm", "PAGE_DATA", *[SAMPLES["hvm"][5]] * 10))
+def test_missing_static_data_end_is_reported_once() -> None:
+    report = check(before("hvm", "PAGE_DATA", *[SAMPLES["hvm"][5]] * 10))
     assert report.ok
     parts = before("hvm", "STATIC_DATA_END", *[SAMPLES["hvm"][5]] * 10)
-    assert len(errors(judge(parts))) == 1
+    assert len(errors(check(parts))) == 1

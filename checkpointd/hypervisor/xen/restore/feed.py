@@ -206,7 +206,7 @@ class Feed:
                 self._allocated.add(pfn)
         if len(here) < len(pages):
             gone = set(pages).difference(here)
-            stream.gone(_words(PageType.XTAB << TYPE_SHIFT | pfn for pfn in sorted(gone)))
+            stream.unpopulated(_words(PageType.XTAB << TYPE_SHIFT | pfn for pfn in sorted(gone)))
         self._flush()
         self.sent += len(here) * PAGE_SIZE
         failpoints.point("xl.pages")

@@ -1,4 +1,4 @@
-"""The engine's half of a guest's disks: the standby gets what the guest has written, whatever is lost on the way."""
+"""Disk capture: the secondary ends up with the guest's writes, whatever is lost on the way."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NOTHING = SyncedDisks(SESSION, 0)
 
 
 def replica(epoch: int, session: str = SESSION, dirty: int = 0) -> SyncedDisks:
-    """What a standby reports whose volumes are this epoch of a session, except for `dirty` regions of each."""
+    """Return the report of a secondary whose volumes are at this epoch, except for `dirty` regions of each."""
     points = (SyncPoints(session, epoch, epoch),)
     bitmaps = [(b"\1" * dirty).ljust(size // REGION_BYTES, b"\0") for size in SIZES]
     return SyncedDisks(SESSION, epoch, {disk: Baseline(points, bitmap) for disk, bitmap in enumerate(bitmaps)})
@@ -46,160 +46,158 @@ def guest() -> Iterator[FakeDisks]:
     made.close()
 
 
-def begun(guest: FakeDisks, there: SyncedDisks | None = NOTHING) -> DiskCapture:
-    """An engine that has begun a session, and copied what there was to copy."""
+def synced_capture(guest: FakeDisks, peer: SyncedDisks | None = NOTHING) -> DiskCapture:
+    """Return a capture that has started a session and completed its resync."""
     comparison = FakeComparison(guest, KEY)
-    taker = DiskCapture(guest, 2, comparison, Mock())
-    taker.start_session(there)
-    taker.start_resync()
-    while taker.to_copy:
+    disk_capture = DiskCapture(guest, 2, comparison, Mock())
+    disk_capture.start_session(peer)
+    disk_capture.start_resync()
+    while disk_capture.to_copy:
         comparison.answer([bytes(len(disk)) for disk in guest.content])
         comparison.read_some()
         guest.copy_some()
-        taker.take(0, KEY)
-        taker.release(0)
-    return taker
+        disk_capture.take(0, KEY)
+        disk_capture.release(0)
+    return disk_capture
 
 
-def written(taker: DiskCapture, arena: int) -> list[tuple[int, int, bytes | int]]:
-    return records([frame.payload for frame in taker.frames(arena) if frame.kind is Kind.WRITES])
+def written(disk_capture: DiskCapture, arena: int) -> list[tuple[int, int, bytes | int]]:
+    return records([frame.payload for frame in disk_capture.frames(arena) if frame.kind is Kind.WRITES])
 
 
-def test_a_part_without_writes_frees_no_records_of_an_earlier_one(guest: FakeDisks) -> None:
-    taker = begun(guest)
+def test_empty_part_frees_no_records_of_earlier_part(guest: FakeDisks) -> None:
+    disk_capture = synced_capture(guest)
     guest.write(0, 0, b"a" * BLOCK)
-    assert taker.take(0, KEY) > BLOCK
-    assert taker.take(1, KEY) == 0
-    taker.release(1)
-    for _ in range(3):  # would write over what the shipper still reads
+    assert disk_capture.take(0, KEY) > BLOCK
+    assert disk_capture.take(1, KEY) == 0
+    disk_capture.release(1)
+    for _ in range(3):  # would overwrite what the sender still reads
         for at in range(0, REGION_BYTES, BLOCK):
             guest.write(1, at, b"b" * BLOCK)
-    assert written(taker, 0) == [(0, 0, b"a" * BLOCK)]
+    assert written(disk_capture, 0) == [(0, 0, b"a" * BLOCK)]
 
 
-def test_the_next_engine_copies_only_what_the_standby_has_not_synced(guest: FakeDisks) -> None:
-    taker = begun(guest)
+def test_next_engine_resyncs_only_unsynced_regions(guest: FakeDisks) -> None:
+    disk_capture = synced_capture(guest)
     for epoch in (10, 11, 12):
         guest.write(0, (epoch % 2) * REGION_BYTES, b"x" * BLOCK)
-        taker.take(0, KEY, guest.write_log.close_epoch(), epoch)
-        taker.release(0)
-    taker.synced(11)
-    taker.discard()
+        disk_capture.take(0, KEY, guest.write_log.close_epoch(), epoch)
+        disk_capture.release(0)
+    disk_capture.synced(11)
+    disk_capture.discard()
     guest.write(1, 0, b"y" * BLOCK)
-    noted = guest.write_log.synced
-    assert noted is not None
-    assert (noted.session.hex(), noted.epoch) == (SESSION, 11)
+    stored = guest.write_log.synced
+    assert stored is not None
+    assert (stored.session.hex(), stored.epoch) == (SESSION, 11)
 
-    def asks(there: SyncedDisks | None) -> int:
+    def resync_size(peer: SyncedDisks | None) -> int:
         guest.detach()
-        taker = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
-        taker.start_session(there)
-        taker.start_resync()
-        return taker.to_copy // REGION_BYTES
+        disk_capture = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
+        disk_capture.start_session(peer)
+        disk_capture.start_resync()
+        return disk_capture.to_copy // REGION_BYTES
 
-    assert asks(replica(11)) == 2
-    assert asks(replica(12)) == 2, "it knows no better"
-    assert asks(replica(10)) == 3, "it has lost what it had"
-    assert asks(replica(12, SESSION[::-1])) == 3, "a higher epoch of another session is no descendant"
-    assert asks(replica(12, dirty=1)) == 3, "a guest has written to these volumes"
-    assert asks(None) == asks(NOTHING) == 3
+    assert resync_size(replica(11)) == 2
+    assert resync_size(replica(12)) == 2, "only epoch 11 was stored as synced"
+    assert resync_size(replica(10)) == 3, "the secondary has lost a synced epoch"
+    assert resync_size(replica(12, SESSION[::-1])) == 3, "a higher epoch of another session is no descendant"
+    assert resync_size(replica(12, dirty=1)) == 3, "a guest has written to these volumes"
+    assert resync_size(None) == resync_size(NOTHING) == 3
 
 
-def test_a_standby_that_syncs_nothing_for_long_costs_little_memory(
-    guest: FakeDisks, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unsynced_epochs_take_bounded_memory(guest: FakeDisks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(capture, "MAX_UNSYNCED", 8)
-    taker = begun(guest)
+    disk_capture = synced_capture(guest)
     for epoch in range(1, 101):
         guest.write(0, 0, b"x" * BLOCK)
-        taker.take(0, KEY, guest.write_log.close_epoch(), epoch)
-        taker.release(0)
-    assert len(taker._unsynced) <= 8
-    taker.synced(60)
-    noted = guest.write_log.synced
-    assert isinstance(noted, SyncedEpoch)
-    assert 0 < noted.epoch <= 60
+        disk_capture.take(0, KEY, guest.write_log.close_epoch(), epoch)
+        disk_capture.release(0)
+    assert len(disk_capture._unsynced) <= 8
+    disk_capture.synced(60)
+    stored = guest.write_log.synced
+    assert isinstance(stored, SyncedEpoch)
+    assert 0 < stored.epoch <= 60
 
 
-def test_regions_that_the_standby_has_already_are_named_and_not_sent(guest: FakeDisks) -> None:
-    """This is the way back after a failover: nobody knows in which regions the disks of both hosts differ."""
+def test_identical_regions_are_listed_not_sent(guest: FakeDisks) -> None:
+    """As in a failback, where it is unknown which regions differ."""
     for disk, content in enumerate(guest.content):
         guest.write(disk, 0, bytes([disk + 1]) * len(content))
-    there = [bytearray(content) for content in guest.content]
-    there[0][REGION_BYTES] ^= 1
+    peer = [bytearray(content) for content in guest.content]
+    peer[0][REGION_BYTES] ^= 1
     comparison = FakeComparison(guest, KEY)
-    taker = DiskCapture(guest, 2, comparison, Mock())
-    taker.start_session(NOTHING)
-    taker.start_resync()
-    assert taker.to_copy == sum(SIZES)
+    disk_capture = DiskCapture(guest, 2, comparison, Mock())
+    disk_capture.start_session(NOTHING)
+    disk_capture.start_resync()
+    assert disk_capture.to_copy == sum(SIZES)
     for _ in range(2):
-        comparison.answer(there)
+        comparison.answer(peer)
         comparison.read_some()
     assert guest.regions == [(0, 1)]
-    taker.take(0, KEY)
-    frame, _ = taker.frames(0)
+    disk_capture.take(0, KEY)
+    frame, _ = disk_capture.frames(0)
     assert frame.kind is Kind.UNCHANGED
-    regions = [(0, 0, KEY.digest(there[0][:REGION_BYTES])), (1, 0, KEY.digest(there[1]))]
+    regions = [(0, 0, KEY.digest(peer[0][:REGION_BYTES])), (1, 0, KEY.digest(peer[1]))]
     assert [*UNCHANGED_ENTRY.iter_unpack(frame.payload)] == regions
 
 
-def point_of(taker: DiskCapture, arena: int) -> ResumePoint | None:
-    frames = [frame for frame in taker.frames(arena) if frame.kind is Kind.PROGRESS]
+def point_of(disk_capture: DiskCapture, arena: int) -> ResumePoint | None:
+    frames = [frame for frame in disk_capture.frames(arena) if frame.kind is Kind.PROGRESS]
     return ResumePoint.unpack(bytes(frames[0].payload)) if frames else None
 
 
 @pytest.fixture
 def large() -> Iterator[FakeDisks]:
-    """Two disks of 20 regions each, which a standby has completely, and of which every second region changes then."""
+    """Two replicated disks of 20 regions each, in which every second region has changed since."""
     made = FakeDisks((20 * REGION_BYTES, 20 * REGION_BYTES))
-    taker = begun(made)
-    taker.take(0, KEY, made.write_log.close_epoch(), 1)
-    taker.synced(1)
-    taker.discard()
+    disk_capture = synced_capture(made)
+    disk_capture.take(0, KEY, made.write_log.close_epoch(), 1)
+    disk_capture.synced(1)
+    disk_capture.discard()
     for disk in (0, 1):
         made.write_log.mark(disk, range(0, 20, 2))
     yield made
     made.close()
 
 
-def interrupted(guest: FakeDisks, there: SyncedDisks, parts: int) -> tuple[int, SyncedDisks]:
+def interrupted(guest: FakeDisks, peer: SyncedDisks, parts: int) -> tuple[int, SyncedDisks]:
     """Run a new engine for some parts of one region. Return how many regions it had to copy, and the next HELLO_ACK."""
     guest.detach()
-    taker = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
-    taker.start_session(there)
-    taker.start_resync()
-    left = taker.to_copy // REGION_BYTES
+    disk_capture = DiskCapture(guest, 2, FakeComparison(guest, KEY), Mock())
+    disk_capture.start_session(peer)
+    disk_capture.start_resync()
+    left = disk_capture.to_copy // REGION_BYTES
     for _ in range(parts):
         guest.copy_some()
-        taker.take(0, KEY)
-        there = SyncedDisks(SESSION, 0, resume=point_of(taker, 0))
-        taker.release(0)
-    taker.discard()
-    return left, there
+        disk_capture.take(0, KEY)
+        peer = SyncedDisks(SESSION, 0, resume=point_of(disk_capture, 0))
+        disk_capture.release(0)
+    disk_capture.discard()
+    return left, peer
 
 
 def test_resync_interrupted_repeatedly_repeats_only_the_last_part_and_new_writes(large: FakeDisks) -> None:
-    left, there = interrupted(large, replica(1), 8)
+    left, peer = interrupted(large, replica(1), 8)
     assert left == 20
-    left, there = interrupted(large, there, 8)
+    left, peer = interrupted(large, peer, 8)
     assert left == 13
-    for region in (1, 3, 5):  # behind the resume point, so the next engine starts at the top again
+    for region in (1, 3, 5):  # before the resume point, so the next engine starts at the top again
         large.write(0, region * REGION_BYTES, b"x" * BLOCK)
-    left, there = interrupted(large, there, 2)
+    left, peer = interrupted(large, peer, 2)
     assert left == 6 + 3
-    assert interrupted(large, there, 0)[0] == 6 + 2
+    assert interrupted(large, peer, 0)[0] == 6 + 2
 
 
-def test_resume_point_of_another_recorder_leads_to_a_full_comparison(large: FakeDisks) -> None:
+def test_resume_point_of_another_write_log_leads_to_full_comparison(large: FakeDisks) -> None:
     sessions = large.write_log.sessions
-    _, there = interrupted(large, replica(1), 8)
+    _, peer = interrupted(large, replica(1), 8)
     large.write_log.sessions = sessions  # as in a clone, or after a restore from a backup
-    assert interrupted(large, there, 0)[0] == 40
+    assert interrupted(large, peer, 0)[0] == 40
 
 
 def test_resume_point_survives_sessions_that_send_nothing(large: FakeDisks) -> None:
-    _, there = interrupted(large, replica(1), 8)
-    assert [interrupted(large, there, 0)[0] for _ in range(8)] == [13] * 8
+    _, peer = interrupted(large, replica(1), 8)
+    assert [interrupted(large, peer, 0)[0] for _ in range(8)] == [13] * 8
 
 
 def test_resume_point_with_many_interruptions_stays_small_and_overstates_nothing() -> None:
@@ -212,15 +210,13 @@ def test_resume_point_with_many_interruptions_stays_small_and_overstates_nothing
 
 
 class Model(RuleBasedStateMachine):
-    """A guest that writes, engines that come and go, and a standby that applies whole epochs to its volumes. An engine
-    does what the state machine of protection has it do.
-    """
+    """A guest that writes, engines that restart, and a secondary that applies complete epochs to its volumes."""
 
     def __init__(self) -> None:
         super().__init__()
         self.guest = FakeDisks(SIZES)
         self.volumes = [bytearray(size) for size in SIZES]
-        self.there = NOTHING
+        self.peer = NOTHING
         self.point: ResumePoint | None = None  # the last one that has arrived
         self.epoch = 1
         self.begin()
@@ -228,17 +224,17 @@ class Model(RuleBasedStateMachine):
     def begin(self) -> None:
         self.guest.detach()
         self.comparison = FakeComparison(self.guest, KEY)
-        self.taker = DiskCapture(self.guest, 2, self.comparison, Mock())
-        self.taker.start_session(self.there)
-        self.copies = True  # copy() has to come next
+        self.disk_capture = DiskCapture(self.guest, 2, self.comparison, Mock())
+        self.disk_capture.start_session(self.peer)
+        self.copies = True  # start_resync() has to come next
         # The arena of each part in flight; for a final part its epoch, and the guest's disks at that moment.
-        self.flights: list[tuple[int, int | None, list[bytearray]]] = []
-        self.arrived: list[tuple[int, int, bytes | int]] = []  # of the epoch in the making
+        self.in_flight: list[tuple[int, int | None, list[bytearray]]] = []
+        self.arrived: list[tuple[int, int, bytes | int]] = []  # of the incomplete epoch
         self.epoch += 1
 
     @property
     def arena(self) -> int | None:
-        return next(iter({0, 1} - {arena for arena, _, _ in self.flights}), None)
+        return next(iter({0, 1} - {arena for arena, _, _ in self.in_flight}), None)
 
     @rule(
         disk=st.integers(0, 1),
@@ -248,24 +244,24 @@ class Model(RuleBasedStateMachine):
         late=st.booleans(),
     )
     def guest_writes(self, disk: int, block: int, byte: int, n: int, late: bool) -> None:
-        """Write one of few contents, so that a region becomes again what it was."""
+        """Write one of a few values, so that a region can return to its earlier content."""
         data = bytes([byte]) * min(n * BLOCK, REGION_BYTES - block * BLOCK)
         self.guest.write(disk, block * BLOCK, data, late=late)
 
     @rule()
     def guest_writes_much(self) -> None:
-        """Write more than the recorder has room for."""
+        """Overflow the write log."""
         for _ in range(2):
             for at in range(0, REGION_BYTES, REGION_BYTES // 2):
                 self.guest.write(0, at, bytes([at % 251 + 1]) * (REGION_BYTES // 2))
                 self.guest.write(1, at, bytes([at % 249 + 1]) * (REGION_BYTES // 2))
 
     @rule()
-    def copy_goes_on(self) -> None:
+    def resync_advances(self) -> None:
         self.guest.copy_some()
 
     @rule()
-    def standby_answers(self) -> None:
+    def secondary_replies(self) -> None:
         self.comparison.answer(self.volumes, waiting={(disk, at // REGION_BYTES) for disk, at, _ in self.arrived})
 
     @rule()
@@ -274,7 +270,7 @@ class Model(RuleBasedStateMachine):
 
     def take(self, arena: int, closed: int | None = None, epoch: int | None = None) -> bool:
         try:
-            self.taker.take(arena, KEY, closed, epoch)
+            self.disk_capture.take(arena, KEY, closed, epoch)
         except WriteLogOverflowError:
             self.copies = True
             return False
@@ -282,18 +278,18 @@ class Model(RuleBasedStateMachine):
 
     @precondition(lambda self: self.arena is not None)
     @rule()
-    def live_part(self) -> None:
+    def precopy_part(self) -> None:
         assert self.arena is not None
-        if self.copies and self.flights:
+        if self.copies and self.in_flight:
             return
         if self.copies:
-            self.taker.start_resync()
+            self.disk_capture.start_resync()
             self.copies = False
         arena = self.arena
         if self.take(arena):
-            self.flights.append((arena, None, []))
+            self.in_flight.append((arena, None, []))
 
-    @precondition(lambda self: self.arena is not None and not self.copies and not self.taker.to_copy)
+    @precondition(lambda self: self.arena is not None and not self.copies and not self.disk_capture.to_copy)
     @rule()
     def pause(self) -> None:
         assert self.arena is not None
@@ -302,22 +298,22 @@ class Model(RuleBasedStateMachine):
         closed, then = self.guest.write_log.close_epoch(), [bytearray(disk) for disk in self.guest.content]
         self.guest.write(1, 0, b"after the pause!" * (BLOCK // 16))
         if self.take(arena, closed, epoch):
-            self.flights.append((arena, epoch, then))
+            self.in_flight.append((arena, epoch, then))
             self.epoch += 1
 
-    @precondition(lambda self: self.flights)
+    @precondition(lambda self: self.in_flight)
     @rule()
     def part_arrives(self) -> None:
-        arena, epoch, then = self.flights.pop(0)
-        self.arrived += written(self.taker, arena)
-        self.point = point_of(self.taker, arena) or self.point
-        self.taker.release(arena)
+        arena, epoch, then = self.in_flight.pop(0)
+        self.arrived += written(self.disk_capture, arena)
+        self.point = point_of(self.disk_capture, arena) or self.point
+        self.disk_capture.release(arena)
         if epoch is None:
             return
         self.apply()
-        self.there, self.point = replica(epoch), None
-        same = self.volumes == then  # not in the assertion: pytest would look for the difference for hours
-        assert same, "the standby has another disk"
+        self.peer, self.point = replica(epoch), None
+        same = self.volumes == then  # outside the assertion: pytest would take hours to diff them
+        assert same, "the secondary's disk differs"
 
     def apply(self) -> None:
         for disk, at, data in self.arrived:
@@ -326,38 +322,38 @@ class Model(RuleBasedStateMachine):
         self.arrived = []
 
     @rule()
-    def all_goes_well(self) -> None:
+    def epochs_complete(self) -> None:
         for _ in range(8):
-            self.standby_answers()
+            self.secondary_replies()
             self.engine_reads()
-            self.copy_goes_on()
+            self.resync_advances()
             if self.arena is not None:
-                self.live_part()
-            if self.flights:
+                self.precopy_part()
+            if self.in_flight:
                 self.part_arrives()
-        if self.arena is not None and not self.copies and not self.taker.to_copy:
+        if self.arena is not None and not self.copies and not self.disk_capture.to_copy:
             self.pause()
 
     @rule()
-    def standby_syncs(self) -> None:
-        self.taker.synced(self.there.epoch)
+    def secondary_syncs(self) -> None:
+        self.disk_capture.synced(self.peer.epoch)
 
-    @rule(dies=st.booleans(), whole=st.booleans(), resumes=st.booleans())
-    def engine_follows(self, dies: bool, whole: bool, resumes: bool) -> None:
-        """Begin another session. Unless the disks there are `whole`, they have the beginning of a copy. `resumes`: the
-        standby has kept its resume point.
+    @rule(dies=st.booleans(), consistent=st.booleans(), resumes=st.booleans())
+    def engine_restarts(self, dies: bool, consistent: bool, resumes: bool) -> None:
+        """Start another session. Unless its disks are `consistent`, the secondary has part of a resync. `resumes`: it
+        has kept its resume point.
         """
         if not dies:
-            self.taker.discard()
-        if not whole:
+            self.disk_capture.discard()
+        if not consistent:
             self.apply()
-            self.there = SyncedDisks(SESSION, 0, resume=self.point if resumes else None)
-        self.point = self.there.resume
+            self.peer = SyncedDisks(SESSION, 0, resume=self.point if resumes else None)
+        self.point = self.peer.resume
         self.begin()
 
     def teardown(self) -> None:
-        self.flights = []
-        self.taker.discard()
+        self.in_flight = []
+        self.disk_capture.discard()
         self.guest.close()
 
 
@@ -366,60 +362,60 @@ TestModel.settings = settings(max_examples=100, stateful_step_count=40, deadline
 
 
 class Planted(NamedTuple):
-    """A mistake, and a story in which it gives the standby another disk."""
+    """A bug, and a scenario in which it corrupts the secondary's disk."""
 
     where: type
     name: str
-    mistake: object
-    story: Callable[[Model], None]
+    bug: object
+    scenario: Callable[[Model], None]
 
 
-def writes_of_before(model: Model) -> None:
+def earlier_writes(model: Model) -> None:
     model.guest.write(1, 0, b"x" * BLOCK)
 
 
-def write_on_its_way(model: Model) -> None:
-    """A write that was not recorded is still on its way to the guest's disk when the copy begins."""
+def late_write(model: Model) -> None:
+    """An unlogged write has not yet reached the guest's disk when the resync starts."""
     model.guest.write(1, 0, b"x" * BLOCK, late=True)
-    model.live_part()
-    model.standby_answers()
-    model.standby_answers()
+    model.precopy_part()
+    model.secondary_replies()
+    model.secondary_replies()
     model.engine_reads()
     model.engine_reads()
 
 
-def there_and_back(model: Model) -> None:
-    """The standby gets a write, and does not get the ones by which the disk becomes again what it was."""
+def write_then_revert(model: Model) -> None:
+    """The secondary receives a write, but not the later ones that restore the old content."""
     model.guest.write(1, 0, b"x" * BLOCK)
-    model.live_part()
+    model.precopy_part()
     model.part_arrives()
     model.guest_writes_much()
     for disk, size in enumerate(SIZES):
         for at in range(0, size, REGION_BYTES):
             model.guest.write(disk, at, bytes(REGION_BYTES))
-    model.live_part()
+    model.precopy_part()
     assert model.copies, "the records are lost"
-    model.live_part()
+    model.precopy_part()
 
 
-def answers_of_before(model: Model) -> None:
-    model.live_part()
-    model.standby_answers()
-    model.standby_answers()
+def stale_replies(model: Model) -> None:
+    model.precopy_part()
+    model.secondary_replies()
+    model.secondary_replies()
     model.part_arrives()
-    there_and_back(model)
+    write_then_revert(model)
     model.engine_reads()
     model.engine_reads()
     model.part_arrives()
-    if not model.taker.to_copy:
+    if not model.disk_capture.to_copy:
         model.pause()
         model.part_arrives()
 
 
 def writes_in_memory(model: Model) -> None:
-    model.live_part()
+    model.precopy_part()
     model.part_arrives()
-    there_and_back(model)
+    write_then_revert(model)
 
 
 def interrupted_copy(model: Model) -> None:
@@ -427,16 +423,16 @@ def interrupted_copy(model: Model) -> None:
     for disk, size in enumerate(SIZES):
         for at in range(0, size, REGION_BYTES):
             model.guest.write(disk, at, b"x" * BLOCK)
-    model.live_part()
+    model.precopy_part()
     model.part_arrives()
     for _ in SIZES:
-        model.standby_answers()
+        model.secondary_replies()
         model.engine_reads()
     for _ in range(2):
-        model.copy_goes_on()
-        model.live_part()
+        model.resync_advances()
+        model.precopy_part()
         model.part_arrives()
-    model.engine_follows(dies=True, whole=False, resumes=True)
+    model.engine_restarts(dies=True, consistent=False, resumes=True)
 
 
 _begin = DiskResync.start
@@ -444,30 +440,26 @@ PLANTED = {
     "a resume point counts regions that are only requested": Planted(
         WriteLog, "copy_from", property(lambda _: 3), interrupted_copy
     ),
-    "a copy that was cut short counts as whole": Planted(
-        DiskResync, "start", lambda self, _: _begin(self, self._write_log.close_epoch()), writes_of_before
+    "an interrupted resync counts as complete": Planted(
+        DiskResync, "start", lambda self, _: _begin(self, self._write_log.close_epoch()), earlier_writes
     ),
-    "regions are read before all writes are recorded": Planted(FakeDisks, "watch", lambda _: None, write_on_its_way),
-    "digests count that came before records were lost": Planted(
-        FakeComparison, "cancel", lambda _: None, answers_of_before
-    ),
-    "a digest lacks what the standby still has in memory": Planted(
-        Model, "standby_answers", lambda self: self.comparison.answer(self.volumes), writes_in_memory
+    "regions are read before all writes are recorded": Planted(FakeDisks, "watch", lambda _: None, late_write),
+    "digests from before an overflow are used": Planted(FakeComparison, "cancel", lambda _: None, stale_replies),
+    "a digest misses the secondary's unapplied writes": Planted(
+        Model, "secondary_replies", lambda self: self.comparison.answer(self.volumes), writes_in_memory
     ),
 }
 
 
 @pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
-@pytest.mark.parametrize("mistake", PLANTED)
-def test_a_mistake_in_what_is_left_out_gives_the_standby_another_disk(
-    mistake: str, planted: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("bug", PLANTED)
+def test_bug_in_region_skipping_is_detected(bug: str, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if planted:
-        monkeypatch.setattr(*PLANTED[mistake][:3])
+        monkeypatch.setattr(*PLANTED[bug][:3])
     model = Model()
-    with pytest.raises(AssertionError, match="another disk") if planted else nullcontext():
-        PLANTED[mistake].story(model)
+    with pytest.raises(AssertionError, match="disk differs") if planted else nullcontext():
+        PLANTED[bug].scenario(model)
         for _ in range(4):
-            model.all_goes_well()
-    assert planted or model.there.epoch
+            model.epochs_complete()
+    assert planted or model.peer.epoch
     model.teardown()

@@ -1,4 +1,4 @@
-"""A protected guest's disks are compared with the standby's: what a broken disk changes is found, and sent again."""
+"""The scrub finds and resyncs regions that a faulty disk has corrupted."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 KEY = DigestKey(bytes(32))
 BLOCK = 4096
 SIZES = (10 * REGION_BYTES, REGION_BYTES)
-TURN = 4  # looks after which each region was compared
-SETTLES = RECHECK_DELAY / 2  # s; the longest time in which a write comes to the guest's disk
+PASS = 4  # polls after which every region has been compared
+SETTLES = RECHECK_DELAY / 2  # s; the longest delay of a write to the guest's disk
 
 
 class Hosts:
-    """A guest whose epochs are synced by its standby, and the engine's scrub."""
+    """A guest's disks, the secondary's volumes, and the scrub."""
 
     def __init__(self) -> None:
         self.guest = FakeDisks(SIZES)
         self.guest.write_log.start()
-        self.there = [bytearray(size) for size in SIZES]
+        self.peer = [bytearray(size) for size in SIZES]
         self.comparison = FakeComparison(self.guest, KEY)
         self.scrub = Scrub(self.guest.write_log, self.comparison)
         self.now, self.epoch = 0.0, 0
@@ -38,7 +38,7 @@ class Hosts:
         self.sync()
 
     def sync(self) -> None:
-        """Let the standby have all that was written."""
+        """Make all writes durable on the secondary."""
         self.epoch += 1
         closed = self.guest.write_log.close_epoch()
         self.guest.write_log.start()
@@ -46,16 +46,16 @@ class Hosts:
 
     def write(self, disk: int, at: int, data: bytes, *, late: bool = False) -> None:
         self.guest.write(disk, at, data, late=late)
-        self.there[disk][at : at + len(data)] = data
+        self.peer[disk][at : at + len(data)] = data
 
     def poll(self, seconds: float = INTERVAL) -> list[Region]:
-        """Let so much time pass, and return the regions that were to be sent again."""
+        """Advance the time, and return the regions that need a resync."""
         found: list[Region] = []
         until = self.now + seconds
         while self.now < until:
             self.now += INTERVAL
             found += self.scrub.poll(self.synced, self.now)
-            self.comparison.answer(self.there, self.epoch)
+            self.comparison.answer(self.peer, self.epoch)
             self.comparison.read_some()
         return found + self.scrub.poll(self.synced, self.now)
 
@@ -67,35 +67,35 @@ def hosts() -> Iterator[Hosts]:
     made.guest.close()
 
 
-def test_what_a_broken_disk_has_changed_is_sent_again_and_the_second_time_it_is_an_alarm(hosts: Hosts) -> None:
+def test_corruption_is_resynced_and_counts_as_damage_when_repeated(hosts: Hosts) -> None:
     assert hosts.poll(2 * RECHECK_DELAY) == []
-    hosts.there[0][7 * REGION_BYTES + 5] ^= 1
-    assert hosts.poll(RECHECK_DELAY + 2 * TURN) == [(0, 7)]
+    hosts.peer[0][7 * REGION_BYTES + 5] ^= 1
+    assert hosts.poll(RECHECK_DELAY + 2 * PASS) == [(0, 7)]
     hosts.guest.write_log.mark(0, [7])
     hosts.sync()
     assert hosts.scrub.status() | {"compared": 0} == {"compared": 0, "differences": 1, "damaged": 0, "unreadable": 0}
-    # It is sent again, and the disk there breaks it once more.
-    assert hosts.poll(2 * RECHECK_DELAY + TURN) == [(0, 7)]
+    # The region is resynced, and the secondary's disk corrupts it again.
+    assert hosts.poll(2 * RECHECK_DELAY + PASS) == [(0, 7)]
     assert (hosts.scrub.differences, hosts.scrub.damaged) == (2, {(0, 7)})
-    hosts.there[0][7 * REGION_BYTES + 5] ^= 1
+    hosts.peer[0][7 * REGION_BYTES + 5] ^= 1
     assert hosts.poll(3 * RECHECK_DELAY) == []
 
 
-def test_a_guest_that_changes_what_it_is_writing_is_no_alarm(hosts: Hosts) -> None:
-    """The two hosts then get something else, and nothing is broken."""
+def test_buffer_changed_during_write_is_no_damage(hosts: Hosts) -> None:
+    """The two hosts then store different data, although nothing is faulty."""
     for sent in (1, 2, 3):
         hosts.write(0, 7 * REGION_BYTES, bytes([sent]) * BLOCK)
-        hosts.there[0][7 * REGION_BYTES] ^= 0xFF
+        hosts.peer[0][7 * REGION_BYTES] ^= 0xFF
         hosts.sync()
-        assert hosts.poll(RECHECK_DELAY + 2 * TURN) == [(0, 7)]
-        hosts.there[0][7 * REGION_BYTES] ^= 0xFF
+        assert hosts.poll(RECHECK_DELAY + 2 * PASS) == [(0, 7)]
+        hosts.peer[0][7 * REGION_BYTES] ^= 0xFF
         hosts.guest.write_log.mark(0, [7])
         hosts.sync()
         assert hosts.poll(2 * RECHECK_DELAY) == []
         assert (hosts.scrub.differences, hosts.scrub.damaged) == (sent, set())
 
 
-def test_a_region_that_cannot_be_read_is_no_difference(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_region_is_no_mismatch(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     digests = [KEY.digest(bytes(REGION_BYTES))] * 8
     digests[3] = UNREADABLE
     hosts.scrub.poll(hosts.synced, INTERVAL)
@@ -116,7 +116,7 @@ def test_a_region_that_cannot_be_read_is_no_difference(hosts: Hosts, monkeypatch
 
 
 def differences(hosts: Hosts, seed: int) -> int:
-    """Let a guest write for an hour, of whose writes some come late to its disk. Returns how many regions differed."""
+    """Simulate an hour of writes, some of which reach the disk late. Return the number of mismatches."""
     chance, since = Random(seed), 0.0
     for _ in range(3600):
         if hosts.guest.late and hosts.now - since > SETTLES:
@@ -133,14 +133,12 @@ def differences(hosts: Hosts, seed: int) -> int:
     return hosts.scrub.differences
 
 
-def test_a_guest_that_writes_is_no_alarm(hosts: Hosts) -> None:
+def test_concurrent_writes_cause_no_mismatch(hosts: Hosts) -> None:
     assert differences(hosts, 1) == 0
     assert hosts.scrub.compared
 
 
-def test_a_write_on_its_way_to_the_disk_is_taken_for_a_difference_without_the_second_look(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A planted mistake, by which the test above is seen to find something."""
+def test_delayed_write_causes_mismatch_without_recheck(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A planted bug, which shows that the previous test can fail."""
     monkeypatch.setattr(scrub, "RECHECK_DELAY", 0.0)
     assert differences(hosts, 1) > 0

@@ -1,4 +1,4 @@
-"""The protection machine of a guest with disks, one story at a time."""
+"""The primary's state machine for a guest with disks, one scenario per test."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ GIB = 1 << 30
 SECOND = 1000 * MS
 
 
-def land(machine: p.PrimaryMachine, step: e.CaptureDisks | e.Precopy | e.Checkpoint, now: int) -> list[e.Instruction]:
-    """Have the standby get a part that was staged."""
+def deliver_and_ack(
+    machine: p.PrimaryMachine, step: e.CaptureDisks | e.Precopy | e.Checkpoint, now: int
+) -> list[e.Instruction]:
+    """Deliver and ack a staged part."""
     machine.handle(e.Sent(step.epoch, step.part), now)
     return machine.handle(e.Acked(step.epoch, step.part), now)
 
@@ -27,34 +29,34 @@ def only(steps: list[e.Instruction]) -> e.CaptureDisks:
 
 
 def copying() -> tuple[p.PrimaryMachine, e.CaptureDisks]:
-    """A machine whose standby has nothing, and the first thing that it wants done."""
+    """Return a machine whose secondary is empty, and its first instruction."""
     machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0)
     return machine, only(machine.handle(e.HelloAcked(same_process=False, has_image=False), 0))
 
 
-def test_the_disks_are_copied_before_the_memory() -> None:
+def test_disks_are_synced_before_memory() -> None:
     machine, step = copying()
     assert step.start_resync
     assert kinds(machine.handle(e.Staged(step.arena, 0, to_copy=2 * GIB), 0)) == [e.RetainDirty], "nothing to send"
-    assert machine.deadline() == 10 * MS, "the copy has recorded nothing so far"
+    assert machine.deadline() == 10 * MS, "the resync has produced no data yet"
     step = only(machine.handle(e.Tick(), 10 * MS))
     assert not step.start_resync
     steps = machine.handle(e.Staged(step.arena, 0, writes=1 << 20, to_copy=GIB), 10 * MS)
     assert kinds(steps) == [e.SendPart, e.CaptureDisks], "the other arena takes what was recorded meanwhile"
     steps = machine.handle(e.Staged(1, 0, writes=1 << 20, to_copy=0), 11 * MS)
     assert steps == [], "both arenas are in flight"
-    assert kinds(land(machine, step, 12 * MS)) == [e.RetainDirty, e.SendPart, e.Precopy]
+    assert kinds(deliver_and_ack(machine, step, 12 * MS)) == [e.RetainDirty, e.SendPart, e.Precopy]
 
 
-def test_a_copy_keeps_to_the_users_rate_unless_the_guests_users_wait_for_it() -> None:
+def test_resync_is_unthrottled_only_while_output_is_buffered() -> None:
     machine, step = copying()
-    assert not step.unthrottled, "its output is open, since no standby has a replica"
+    assert not step.unthrottled, "no replica exists, so output is not buffered"
     machine = protected(disks=True)
     machine.handle(e.Tick(100 * MS), 100 * MS)
     assert only(machine.handle(e.WriteLogOverflow(), 100 * MS)).unthrottled
 
 
-def test_an_hour_of_copying_is_no_stall_but_a_copy_that_stands_still_is() -> None:
+def test_long_resync_stalls_only_without_progress() -> None:
     machine, _ = copying()
     machine.handle(e.Staged(0, 0, to_copy=3600 * GIB), 0)
     for second in range(1, 3600):
@@ -70,65 +72,67 @@ def test_an_hour_of_copying_is_no_stall_but_a_copy_that_stands_still_is() -> Non
     assert reason_code(machine) == "stalled"
 
 
-def test_lost_records_cost_a_copy_of_regions_and_no_copy_of_the_memory() -> None:
+def test_write_log_overflow_resyncs_disks_but_not_memory() -> None:
     machine = protected(disks=True)
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
     (lost,) = machine.handle(e.Tick(200 * MS), 200 * MS)
     assert isinstance(lost, e.Checkpoint)
-    assert kinds(machine.handle(e.WriteLogOverflow(), 200 * MS)) == [e.Alarm], "the copy waits for what is in flight"
+    assert kinds(machine.handle(e.WriteLogOverflow(), 200 * MS)) == [e.Alarm], (
+        "the resync waits for the parts in flight"
+    )
     assert machine.state is p.PrimaryState.SYNCING
     assert reason_code(machine) == "write-log-overflow"
-    copy = only(land(machine, pause, 210 * MS))
+    copy = only(deliver_and_ack(machine, pause, 210 * MS))
     assert copy.start_resync
     steps = machine.handle(e.Staged(copy.arena, 0, writes=1, to_copy=0), 210 * MS)
     assert kinds(steps) == [e.SendPart]
     assert kinds(machine.handle(e.Tick(210 * MS), 210 * MS)) == [e.Precopy]
     machine.handle(e.Staged(1, 0, 0), 210 * MS)
-    land(machine, copy, 211 * MS)
+    deliver_and_ack(machine, copy, 211 * MS)
     (pause,) = machine.handle(e.Tick(300 * MS), 300 * MS)
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=3), 300 * MS)
-    land(machine, pause, 301 * MS)
+    deliver_and_ack(machine, pause, 301 * MS)
     assert str(machine.state) == "protected"
 
 
-def test_a_record_that_is_half_full_asks_for_an_epoch_at_once() -> None:
+def test_half_full_write_log_triggers_checkpoint() -> None:
     machine = protected(disks=True)
     assert kinds(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), 50 * MS)) == [e.Checkpoint]
 
 
-def test_a_guest_that_cannot_stop_because_it_waits_for_room_gets_some() -> None:
-    """The guest's tasks wait for writes, the writes for room in the recorder, and the recorder for an ack."""
+def test_full_write_log_is_drained_while_guest_cannot_suspend() -> None:
+    """The guest's tasks wait for writes, the writes for space in the write log, and the write log for an ack."""
     machine = protected(disks=True)
     assert kinds(machine.handle(e.Tick(100 * MS), 100 * MS)) == [e.Checkpoint]
     machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS), 2100 * MS)
     waits = machine.deadline()
-    assert waits, "it is asked again"
-    assert waits > 10_000 * MS, "it may be trying to stop until then"
+    assert waits, "the checkpoint is retried"
+    assert waits > 10_000 * MS, "the guest may be trying to suspend until then"
     step = only(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), 2200 * MS))
     assert not step.start_resync
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 2200 * MS)
-    assert e.RetainDirty in kinds(land(machine, step, 2201 * MS))
+    assert e.RetainDirty in kinds(deliver_and_ack(machine, step, 2201 * MS))
     assert machine.deadline() == waits
 
 
-def test_what_a_guest_writes_last_is_there_before_its_end_is_told() -> None:
+def test_last_writes_are_acked_before_end_is_sent() -> None:
     machine = protected(disks=True)
     step = only(machine.handle(e.GuestEnded(EndReason.POWEROFF), 50 * MS))
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 50 * MS)
     last = e.GuestEnded(EndReason.POWEROFF)
     assert e.SendEnd not in kinds(machine.handle(last, 51 * MS))
     machine.handle(e.Staged(1, 0), 51 * MS)
-    assert e.SendEnd not in kinds(machine.handle(last, 52 * MS)), "the standby does not have it"
-    land(machine, step, 60 * MS)
+    assert e.SendEnd not in kinds(machine.handle(last, 52 * MS)), "the writes are not acked yet"
+    deliver_and_ack(machine, step, 60 * MS)
     steps = machine.handle(last, 60 * MS)
     assert e.SendEnd(EndReason.POWEROFF, disks=True) in steps
     assert machine.handle(last, 61 * MS) == []
 
 
-def test_a_standby_that_does_not_take_the_last_writes_is_not_waited_for() -> None:
+def test_last_writes_time_out() -> None:
     machine = protected(disks=True)
     step = only(machine.handle(e.GuestEnded(EndReason.REBOOT), 50 * MS))
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 50 * MS)
@@ -138,7 +142,7 @@ def test_a_standby_that_does_not_take_the_last_writes_is_not_waited_for() -> Non
     assert "Start the guest on this host" in str(end.status.reason)
 
 
-def test_a_guest_that_ends_while_its_writes_wait_for_an_arena_is_waited_for() -> None:
+def test_last_writes_wait_for_free_arena() -> None:
     machine = protected(disks=True)
     steps, now = machine.handle(e.Tick(100 * MS), 100 * MS), 100 * MS
     pauses = []
@@ -149,10 +153,10 @@ def test_a_guest_that_ends_while_its_writes_wait_for_an_arena_is_waited_for() ->
         steps = machine.handle(e.Tick(now), now)
     assert machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), now - SECOND) == [], "both arenas are in flight"
     assert e.SendEnd not in kinds(machine.handle(e.GuestEnded(EndReason.POWEROFF), now))
-    assert e.CaptureDisks in kinds(land(machine, pauses[0], now))
+    assert e.CaptureDisks in kinds(deliver_and_ack(machine, pauses[0], now))
 
 
-def test_a_guest_that_ends_while_its_disks_are_copied_is_not_copied_to_the_end() -> None:
+def test_guest_end_during_resync_skips_last_writes() -> None:
     machine = protected(disks=True)
     machine.handle(e.Tick(100 * MS), 100 * MS)
     machine.handle(e.WriteLogOverflow(), 100 * MS)

@@ -1,8 +1,8 @@
-"""The protection machine against a model of guest, arenas, wire and standby, under every order of events.
+"""The primary's state machine against a model of guest, arenas, wire and secondary, under any order of events.
 
-The model performs the machine's instructions the way service.py does, on a guest of six pages, and checks after
-each one that no dirt is lost, no output leaves early, and no arena is staged into while it is in use. Some guests have
-a disk of four blocks, and the standby's disk must be of the same moment as its memory.
+The model executes instructions like service.py, on a guest of six pages. After each one it checks that no dirty page is
+lost, no output is released early, and no arena is reused while in use. Some guests have a disk of four blocks, which on
+the secondary must be of the same epoch as the memory.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from checkpointd.wire.contact import LastContact
 from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
 
 BLOCKS = 4  # of the guest's disk
-RECORDED = 2  # blocks of which there is a record at most
-# The shortest that there are, so that turns come within a run.
-TURNS = FenceWindows(peer_timeout_ns=100 * MS, fence_ns=100 * MS)
+RECORDED = 2  # capacity of the write log, in blocks
+# The shortest possible windows, so that they occur within a run.
+WINDOWS = FenceWindows(peer_timeout_ns=100 * MS, fence_ns=100 * MS)
 
 
 @dataclass
@@ -43,15 +43,15 @@ class Part:
 
 
 @dataclass
-class Standby:
-    """Buffers parts, acks them, commits whole epochs."""
+class SecondaryModel:
+    """Buffers parts, acks them, and commits complete epochs."""
 
     committed: dict[int, int] | None = None  # from which it could run the guest
     overlay: dict[int, int] = field(default_factory=dict)
     disk: dict[int, int] = field(default_factory=dict)
-    written: dict[int, int] = field(default_factory=dict)  # to the disk, in the epoch in the making
+    written: dict[int, int] = field(default_factory=dict)  # disk writes of the incomplete epoch
     making: int = 0
-    retired: bool = False
+    invalidated: bool = False
 
     def receive(self, part: Part) -> None:
         if part.epoch != self.making:
@@ -63,14 +63,14 @@ class Standby:
             self.committed = (self.committed or {}) | self.overlay
             self.disk |= self.written
             self.overlay, self.written = {}, {}
-            assert self.disk == part.disk, "memory and disk are of two moments"
+            assert self.disk == part.disk, "memory and disk are of different epochs"
 
 
 class Driver(RuleBasedStateMachine):
-    """Guest, driver and standby around one machine."""
+    """Guest, driver and secondary around one machine."""
 
     depth = 8
-    run_without = False
+    continue_on_loss = False
     has_disks = False
 
     def __init__(self) -> None:
@@ -88,31 +88,31 @@ class Driver(RuleBasedStateMachine):
         self.to_copy: set[int] = set()  # blocks
         self.copied = False  # the present session has begun to copy the disk
         self.arenas: list[Part | None] = [None, None]
-        self.in_use = [False, False]  # held by a flight, or by ZeroMQ
-        self.wire: Part | None = None  # handed to the shipper, not yet arrived
-        self.unreported: Part | None = None  # arrived; Shipped not yet reported
+        self.in_use = [False, False]  # by a part in flight, or by ZeroMQ
+        self.wire: Part | None = None  # passed to the sender, not yet delivered
+        self.unreported: Part | None = None  # delivered, but Sent is not yet reported
         self.acks: list[Part] = []
-        self.standby = Standby()
-        self.standby_alive = True
-        self.heard = self.now
+        self.secondary = SecondaryModel()
+        self.secondary_alive = True
+        self.last_contact = self.now
         self.closed = 0
         self.snapshots: dict[int, dict[int, int]] = {}  # output epoch -> guest at its close
         self.released = 0
-        self.shut = False
+        self.buffering = False
         self.finished: e.Exit | None = None
-        self.synced = False  # the standby holds every page the engine does not
+        self.synced = False  # the secondary has every page that is not dirty
         self.machine = p.PrimaryMachine(
-            replace(BASE, output_depth=self.depth, continue_on_peer_loss=self.run_without, disks=self.has_disks),
+            replace(BASE, output_depth=self.depth, continue_on_peer_loss=self.continue_on_loss, disks=self.has_disks),
             1,
             self.now,
         )
-        self.prove_gone = 0
-        self.fencing = False  # a command is to switch the standby's host off
-        self.said_last = False
-        self.fetching = False  # the standby's page digests were asked for
+        self.exit_checks = 0
+        self.fencing = False  # the fence command is running
+        self.invalidate_sent = False
+        self.fetching = False  # the secondary's page digests were requested
         self.known: dict[int, int] = {}
 
-    # ---------------------------------------------------------------- performing
+    # ---------------------------------------------------------------- executing instructions
 
     def feed(self, event: e.PrimaryEvent) -> None:
         todo = list(self.machine.handle(event, self.now))
@@ -123,7 +123,7 @@ class Driver(RuleBasedStateMachine):
 
     def stage(self, arena: int, part: int, epoch: int, *, final: bool, close: bool) -> e.PrimaryEvent:
         assert not self.in_use[arena], "staged into an arena that is in use"
-        assert not self.carried[arena], "staged into while it owns dirt"
+        assert not self.carried[arena], "staged into while it owns dirty bits"
         assert self.copied or not self.has_disks, "memory before the disks"
         self.pending |= self.log
         self.log = set()
@@ -134,13 +134,13 @@ class Driver(RuleBasedStateMachine):
         taken = set(sorted(self.pending)[:ARENA_PAGES])
         self.pending -= taken
         self.carried[arena] = set(taken)
-        if not final:  # a page that the standby has as it is now is not staged, yet its bit is consumed
+        if not final:  # a page that the secondary already has is not staged, but its bit is consumed
             taken = {n for n in taken if self.known.get(n) != self.guest[n]}
         closed = None
         if final and close:
             self.closed += 1
             closed = self.closed
-            self.shut = True
+            self.buffering = True
             self.snapshots[closed] = dict(self.guest)
         writes, self.record = self.record, {}
         if taken or final or writes:
@@ -187,7 +187,7 @@ class Driver(RuleBasedStateMachine):
                 self.wire = staged
             case e.AbortSend(epoch, part):
                 if self.wire is not None and (self.wire.epoch, self.wire.part) == (epoch, part):
-                    self.unreported, self.wire = self.wire, None  # its end still leaves
+                    self.unreported, self.wire = self.wire, None  # PART_END is still sent
             case e.RetainDirty(arena):
                 self.unsettled |= self.carried[arena]
                 self.carried[arena] = set()
@@ -197,12 +197,12 @@ class Driver(RuleBasedStateMachine):
                 self.unsettled = set()
                 self.free(arena)
             case e.ReleaseOutput(closed):
-                assert self.standby.committed is not None
+                assert self.secondary.committed is not None
                 snapshot = self.snapshots[closed]
                 assert closed > self.released
                 self.released = closed
-                newest = max((n for n, s in self.snapshots.items() if s == self.standby.committed), default=0)
-                assert snapshot == self.standby.committed or newest > closed, "output released before its ack"
+                newest = max((n for n, s in self.snapshots.items() if s == self.secondary.committed), default=0)
+                assert snapshot == self.secondary.committed or newest > closed, "output released before its ack"
             case e.DiscardInFlight():
                 self.wire = self.unreported = None
                 self.acks = []
@@ -220,37 +220,39 @@ class Driver(RuleBasedStateMachine):
                 self.pending = set(range(PAGES))
                 self.synced = True
             case e.UnplugOutput():
-                nobody = self.standby.retired or not self.standby_alive or self.standby.committed is None
-                assert nobody, "output opened beside a replica"
-                self.shut = False
+                no_replica = self.secondary.invalidated or not self.secondary_alive or self.secondary.committed is None
+                assert no_replica, "output opened beside a replica"
+                self.buffering = False
             case e.NewSession():
-                self.said_last = self.synced = False
+                self.invalidate_sent = self.synced = False
             case e.CheckPeerExit():
-                self.prove_gone += 1
+                self.exit_checks += 1
             case e.FenceSecondary():
-                assert self.now - self.heard >= TURNS.first_window_ns, "the standby has not had its turn"
+                assert self.now - self.last_contact >= WINDOWS.first_window_ns, "the secondary's window is not over"
                 self.fencing = True
             case e.SendInvalidate() | e.SendEnd():
-                self.said_last = True
+                self.invalidate_sent = True
             case e.Exit():
                 confirmed = step.status.later_term is not None
-                assert not confirmed or self.now - self.heard > BASE.peer_timeout_ns, "it was heard"
+                assert not confirmed or self.now - self.last_contact > BASE.peer_timeout_ns, (
+                    "the secondary was reachable"
+                )
                 self.finished = step
         return None
 
     def free(self, arena: int) -> None:
         self.in_use[arena] = self.unreported is not None and self.arenas[arena] is self.unreported
-        assert not self.in_use[arena], "freed before ZeroMQ let go"
+        assert not self.in_use[arena], "freed before ZeroMQ has finished"
         self.arenas[arena] = None
 
-    # ---------------------------------------------------------------- what may happen
+    # ---------------------------------------------------------------- events
 
     @initialize(image=st.booleans())
     def meet(self, image: bool) -> None:
-        if image:  # of an engine before us
-            self.standby.committed = dict(self.guest)
+        if image:  # left by a previous engine
+            self.secondary.committed = dict(self.guest)
             self.machine.output.assume_replicated()
-            self.shut = True
+            self.buffering = True
         self.feed(e.HelloAcked(same_process=False, has_image=image, has_replica=image))
 
     @rule(page=st.integers(0, PAGES - 1))
@@ -274,25 +276,29 @@ class Driver(RuleBasedStateMachine):
         if full:
             self.feed(e.CheckpointRequested(Trigger.DISKS_FULL))
 
-    @rule(ms=st.sampled_from([1, 50, 100, 600, 1500]), heard=st.booleans())
-    def time_passes(self, ms: int, heard: bool) -> None:
+    @rule(ms=st.sampled_from([1, 50, 100, 600, 1500]), reachable=st.booleans())
+    def time_passes(self, ms: int, reachable: bool) -> None:
         self.now += ms * MS
-        if heard and self.standby_alive:
-            self.heard = self.now
-        schedule = FenceSchedule(LastContact(self.heard, self.heard), TURNS, self.now) if self.run_without else None
-        self.feed(e.Tick(self.heard, waiting_ns=1, fence_schedule=schedule))
+        if reachable and self.secondary_alive:
+            self.last_contact = self.now
+        schedule = (
+            FenceSchedule(LastContact(self.last_contact, self.last_contact), WINDOWS, self.now)
+            if self.continue_on_loss
+            else None
+        )
+        self.feed(e.Tick(self.last_contact, waiting_ns=1, fence_schedule=schedule))
 
     @rule(ms=st.sampled_from([1000, 6000]))
-    def users_wait(self, ms: int) -> None:
-        """Let the driver find that a packet has been held for so long."""
-        if self.standby_alive:
-            self.heard = self.now
-        self.feed(e.Tick(self.heard, waiting_ns=ms * MS if self.shut else 0))
+    def output_waits(self, ms: int) -> None:
+        """Report a packet that has been buffered for `ms`."""
+        if self.secondary_alive:
+            self.last_contact = self.now
+        self.feed(e.Tick(self.last_contact, waiting_ns=ms * MS if self.buffering else 0))
 
-    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @precondition(lambda self: self.secondary_alive and not self.secondary.invalidated)
     @rule(pages=st.lists(st.integers(0, PAGES - 1), max_size=PAGES), steps=st.integers(1, 12))
-    def all_goes_well(self, pages: list[int], steps: int) -> None:
-        """Let some epochs come to their ends, which they seldom do by chance alone."""
+    def epochs_complete(self, pages: list[int], steps: int) -> None:
+        """Let some epochs complete, which seldom happens by chance."""
         for page in pages:
             self.guest_writes(page)
         for _ in range(steps):
@@ -301,35 +307,35 @@ class Driver(RuleBasedStateMachine):
             elif self.wire:
                 self.part_arrives(report_first=True)
             elif self.unreported:
-                self.shipper_reports()
+                self.sender_reports()
             elif self.acks:
                 self.ack_arrives(keep=False)
             else:
-                self.the_time_comes()
+                self.deadline_passes()
 
     @rule()
-    def the_time_comes(self) -> None:
+    def deadline_passes(self) -> None:
         """Let the time pass until the machine wants a tick, as the driver does."""
         wanted = self.machine.deadline()
         if wanted is not None and wanted > self.now:
             self.now = wanted
-            if self.standby_alive:
-                self.heard = self.now
-            self.feed(e.Tick(self.heard))
+            if self.secondary_alive:
+                self.last_contact = self.now
+            self.feed(e.Tick(self.last_contact))
 
     @precondition(lambda self: self.fetching)
     @rule()
     def digests_arrive(self) -> None:
         self.fetching = False
-        self.known = dict(self.standby.committed or {})
+        self.known = dict(self.secondary.committed or {})
         self.feed(e.DigestsReceived())
 
-    @precondition(lambda self: self.wire and self.standby_alive and not self.standby.retired)
+    @precondition(lambda self: self.wire and self.secondary_alive and not self.secondary.invalidated)
     @rule(report_first=st.booleans())
     def part_arrives(self, report_first: bool) -> None:
         assert self.wire is not None
         part, self.wire = self.wire, None
-        self.standby.receive(part)
+        self.secondary.receive(part)
         if report_first:
             self.feed(e.Sent(part.epoch, part.part))
         else:
@@ -345,117 +351,119 @@ class Driver(RuleBasedStateMachine):
 
     @precondition(lambda self: self.unreported)
     @rule()
-    def shipper_reports(self) -> None:
+    def sender_reports(self) -> None:
         assert self.unreported is not None
         part, self.unreported = self.unreported, None
         self.feed(e.Sent(part.epoch, part.part))
 
-    @precondition(lambda self: self.acks and self.standby_alive)
+    @precondition(lambda self: self.acks and self.secondary_alive)
     @rule(keep=st.booleans())
     def ack_arrives(self, keep: bool) -> None:
         part = self.acks[0] if keep else self.acks.pop(0)
         self.feed(e.Acked(part.epoch, part.part))
 
-    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @precondition(lambda self: self.secondary_alive and not self.secondary.invalidated)
     @rule()
-    def standby_asks_again(self) -> None:
+    def secondary_requests_frames(self) -> None:
         head = self.machine._in_flight.head
         if head and self.wire is None and self.unreported is None and not self.acks:
             self.feed(e.FramesMissing(head.epoch, head.part, None))
 
-    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @precondition(lambda self: self.secondary_alive and not self.secondary.invalidated)
     @rule()
-    def standby_puts_off(self) -> None:
+    def secondary_defers(self) -> None:
         head = self.machine._in_flight.head
         if head and head.sent and not self.acks:
             self.feed(e.Deferred(head.epoch, head.part))
 
-    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @precondition(lambda self: self.secondary_alive and not self.secondary.invalidated)
     @rule()
     def connection_returns(self) -> None:
-        self.heard = self.now
-        self.feed(e.HelloAcked(same_process=True, has_image=True, has_replica=self.standby.committed is not None))
+        self.last_contact = self.now
+        self.feed(e.HelloAcked(same_process=True, has_image=True, has_replica=self.secondary.committed is not None))
 
-    @precondition(lambda self: self.standby_alive)
+    @precondition(lambda self: self.secondary_alive)
     @rule()
-    def standby_dies(self) -> None:
-        self.standby_alive = False
+    def secondary_dies(self) -> None:
+        self.secondary_alive = False
         self.wire = None
         self.acks = []
 
-    @precondition(lambda self: not self.standby_alive)
+    @precondition(lambda self: not self.secondary_alive)
     @rule(image=st.booleans())
-    def standby_is_replaced(self, image: bool) -> None:
-        self.standby, self.standby_alive, self.heard = Standby(), True, self.now
+    def secondary_restarts(self, image: bool) -> None:
+        self.secondary, self.secondary_alive, self.last_contact = SecondaryModel(), True, self.now
         self.synced = False
         self.feed(e.HelloAcked(same_process=False, has_image=image, has_replica=False))
-        if self.machine.state is p.PrimaryState.CONNECTING:  # it wants a session of its own
+        if self.machine.state is p.PrimaryState.CONNECTING:  # it has requested a new session
             self.feed(e.HelloAcked(same_process=True, has_image=image, has_replica=False))
 
-    @precondition(lambda self: self.prove_gone)
+    @precondition(lambda self: self.exit_checks)
     @rule()
-    def standby_is_looked_for(self) -> None:
-        self.prove_gone = 0
-        self.feed(e.PeerExitChecked(exited=not self.standby_alive, detail="looked"))
+    def exit_is_checked(self) -> None:
+        self.exit_checks = 0
+        self.feed(e.PeerExitChecked(exited=not self.secondary_alive, detail="checked"))
 
     @precondition(lambda self: self.fencing)
     @rule(works=st.booleans())
-    def standby_is_switched_off(self, works: bool) -> None:
+    def fence_completes(self, works: bool) -> None:
         self.fencing = False
         if works:
-            self.standby_dies()
-            self.feed(e.PeerFenced(3, self.heard, "as its power switch says"))
+            self.secondary_dies()
+            self.feed(e.PeerFenced(3, self.last_contact, "power switch"))
         else:
             self.feed(e.FenceFailed("its power switch does not answer"))
 
-    @precondition(lambda self: self.standby_alive and self.standby.committed is not None and not self.said_last)
+    @precondition(
+        lambda self: self.secondary_alive and self.secondary.committed is not None and not self.invalidate_sent
+    )
     @rule()
     def audit_fails(self) -> None:
-        self.standby = Standby(retired=True)
+        self.secondary = SecondaryModel(invalidated=True)
         self.acks = []
         self.feed(e.ReplicaRejected("digest differs"))
-        self.standby.retired = False
+        self.secondary.invalidated = False
         self.synced = False
         if self.machine.state is p.PrimaryState.CONNECTING:
             self.feed(e.HelloAcked(same_process=True, has_image=False, has_replica=False))
 
-    @precondition(lambda self: self.standby_alive and not self.standby.retired)
+    @precondition(lambda self: self.secondary_alive and not self.secondary.invalidated)
     @rule()
-    def standby_is_told_to_end(self) -> None:
-        self.heard = self.now
+    def secondary_shuts_down(self) -> None:
+        self.last_contact = self.now
         self.feed(e.PeerShutdownRequested())
 
     @precondition(lambda self: self.version > 12)
     @rule()
     def operator_confirms(self) -> None:
         """Whether or not it is true."""
-        self.feed(e.PeerFenced(3, self.heard))
+        self.feed(e.PeerFenced(3, self.last_contact))
 
     @rule()
     def hypervisor_fails(self) -> None:
-        """Let a call of the hypervisor fail in a pause or a round."""
+        """Fail a hypervisor call in a checkpoint or a pre-copy iteration."""
         self.feed(e.StageFailed("harvest failed: Input/output error"))
 
     @rule()
     def guest_does_not_stop(self) -> None:
-        """Let the guest try in vain to stop for an epoch, while its users may wait for an answer."""
-        self.feed(e.StageFailed("suspend", trying_ns=2000 * MS, output_waiting=self.shut))
+        """Time out a suspend, possibly while packets are buffered."""
+        self.feed(e.StageFailed("suspend", trying_ns=2000 * MS, output_waiting=self.buffering))
 
     @precondition(lambda self: self.version > 12)
     @rule()
     def guest_stops_late(self) -> None:
         self.feed(e.LateSuspend())
 
-    @precondition(lambda self: self.said_last and self.standby_alive)
+    @precondition(lambda self: self.invalidate_sent and self.secondary_alive)
     @rule(ends=st.booleans())
-    def standby_retires(self, ends: bool) -> None:
-        self.standby = Standby(retired=True)
+    def secondary_invalidates(self, ends: bool) -> None:
+        self.secondary = SecondaryModel(invalidated=True)
         self.feed(e.Invalidated())
         if self.machine.state is p.PrimaryState.CONNECTING:
-            if ends:  # it was told to, by its operator
-                self.standby_dies()
+            if ends:  # the secondary was shutting down
+                self.secondary_dies()
             else:
-                self.standby.retired = False
+                self.secondary.invalidated = False
                 self.feed(e.HelloAcked(same_process=True, has_image=False, has_replica=False))
 
     @precondition(lambda self: self.version > 12)
@@ -463,35 +471,35 @@ class Driver(RuleBasedStateMachine):
     def operator_stops(self) -> None:
         self.feed(e.StopRequested())
 
-    # ---------------------------------------------------------------- what must hold
+    # ---------------------------------------------------------------- invariants
 
     @invariant()
-    def no_dirt_is_lost(self) -> None:
-        if not self.synced or not self.standby_alive or self.standby.retired or self.said_last:
+    def no_dirty_page_is_lost(self) -> None:
+        if not self.synced or not self.secondary_alive or self.secondary.invalidated or self.invalidate_sent:
             return
         owned = self.log | self.pending | self.carried[0] | self.carried[1] | self.unsettled
-        replica = self.standby.committed or {}
+        replica = self.secondary.committed or {}
         for page, version in self.guest.items():
             assert replica.get(page) == version or page in owned, f"page {page} is lost"
 
     @invariant()
-    def held_while_protected(self) -> None:
+    def buffering_while_protected(self) -> None:
         if self.machine.state is p.PrimaryState.PROTECTED:
-            assert self.shut
+            assert self.buffering
 
     @invariant()
-    def held_beside_a_replica(self) -> None:
-        """A failover would take back answers that left while a standby could run the guest from an epoch."""
-        if self.standby_alive and self.standby.committed is not None:
-            assert self.shut
+    def buffering_while_replica_exists(self) -> None:
+        """A failover would roll back output that was released while a replica existed."""
+        if self.secondary_alive and self.secondary.committed is not None:
+            assert self.buffering
 
 
 class DepthOne(Driver):
     depth = 1
 
 
-class RunWithout(Driver):
-    run_without = True
+class ContinueOnLoss(Driver):
+    continue_on_loss = True
 
 
 class WithDisks(Driver):
@@ -500,17 +508,17 @@ class WithDisks(Driver):
 
 class Punctual(WithDisks):
     @invariant()
-    def nobody_spins(self) -> None:
+    def driver_does_not_spin(self) -> None:
         """After a tick the next deadline lies ahead, so the driver does not spin."""
         wanted = self.machine.deadline()
         if wanted is not None and wanted <= self.now:
-            self.feed(e.Tick(self.heard))
+            self.feed(e.Tick(self.last_contact))
             wanted = self.machine.deadline()
             assert wanted is None or wanted > self.now or self.machine._next.phase is CapturePhase.PRECOPY
 
 
 class Hasty(p.PrimaryMachine):
-    """A planted bug: output opens when the standby's host is to be switched off, and not once it is."""
+    """A planted bug: output is unplugged when fencing starts, instead of when it has succeeded."""
 
     def _emit(self, step: e.Instruction) -> None:
         super()._emit(step)
@@ -519,23 +527,23 @@ class Hasty(p.PrimaryMachine):
 
 
 @pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
-def test_output_that_opens_before_the_standby_is_off_is_found(planted: bool) -> None:
-    model = RunWithout()
+def test_model_detects_unplug_before_fencing_completes(planted: bool) -> None:
+    model = ContinueOnLoss()
     if planted:
         model.machine.__class__ = Hasty
     model.meet(image=True)
     with pytest.raises(AssertionError, match="opened beside a replica") if planted else nullcontext():
         for _ in range(3):
-            model.time_passes(1000, heard=False)
+            model.time_passes(1000, reachable=False)
     assert model.fencing
-    assert model.shut
+    assert model.buffering
 
 
 TestDriver = Driver.TestCase
 TestPunctual = Punctual.TestCase
 TestDepthOne = DepthOne.TestCase
-TestRunWithout = RunWithout.TestCase
+TestContinueOnLoss = ContinueOnLoss.TestCase
 TestWithDisks = WithDisks.TestCase
-for case in (TestDriver, TestPunctual, TestDepthOne, TestRunWithout, TestWithDisks):
+for case in (TestDriver, TestPunctual, TestDepthOne, TestContinueOnLoss, TestWithDisks):
     case.settings = settings(max_examples=150, stateful_step_count=60, deadline=None, derandomize=True)
 del case  # or it would be collected as a test, again

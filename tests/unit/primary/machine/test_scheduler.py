@@ -1,4 +1,4 @@
-"""The interval: fixed, or chosen so that a target is kept, on recorded traces of what guests write (traces.py)."""
+"""The checkpoint interval: fixed, adaptive or on demand, tested on recorded traces of dirty pages (traces.py)."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.support.traces import FIRST, Trace
 
 MS = 1_000_000
 S = 1_000_000_000
-# What an epoch takes in the model: at least, and for each dirty page. Of the order of what `checkpointd bench` finds.
+# An epoch's fixed cost, and its cost per dirty page. The order of magnitude is that of `checkpointd bench`.
 PAUSE, PAUSE_A_PAGE = 200_000, 600  # ns
 ACK, ACK_A_PAGE = 1_500_000, 8_000  # ns; 4 KiB at 0.5 GB/s
 SETTLED = 6.0  # s after the beginning or a change of load
-WINDOW = 2.0  # s, over which a target is looked at
-STEADY = 1.6  # most of unrest() in a window
+WINDOW = 2.0  # s over which a target is evaluated
+STEADY = 1.6  # upper bound of spread() in a window
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class Epoch:
     ack: float  # s, from the end of the pause
 
 
-def test_lateness_is_not_made_up_in_a_burst() -> None:
+def test_late_start_causes_no_burst() -> None:
     scheduler = Scheduler(Fixed(100), 0)
     scheduler.start(0)
     assert scheduler.next_start == 100
@@ -48,7 +48,7 @@ def test_lateness_is_not_made_up_in_a_burst() -> None:
     assert scheduler.next_start == 350
 
 
-def test_waking_late_does_not_make_the_interval_longer() -> None:
+def test_wakeup_jitter_does_not_lengthen_interval() -> None:
     scheduler = Scheduler(Fixed(1000), 0)
     for beat in range(100):
         assert scheduler.next_start == 1000 * beat
@@ -57,7 +57,7 @@ def test_waking_late_does_not_make_the_interval_longer() -> None:
     assert scheduler.next_start == 101_101
 
 
-def test_a_long_pause_makes_up_for_no_lateness() -> None:
+def test_long_pause_does_not_catch_up() -> None:
     scheduler = Scheduler(Fixed(100), 0)
     scheduler.start(0)
     scheduler.start(109)
@@ -65,21 +65,21 @@ def test_a_long_pause_makes_up_for_no_lateness() -> None:
     assert scheduler.next_start == 209
 
 
-def test_a_pause_longer_than_the_interval_leaves_the_guest_an_interval() -> None:
+def test_pause_longer_than_interval_leaves_full_interval() -> None:
     scheduler = Scheduler(Fixed(100), 0)
     scheduler.start(0)
     scheduler.taken(130, 130, 0)
     assert scheduler.next_start == 230
 
 
-def test_an_epoch_that_is_asked_for_waits_until_the_guest_has_run_as_long_as_it_stood_still() -> None:
+def test_request_waits_until_guest_has_run_as_long_as_it_paused() -> None:
     scheduler = Scheduler(Fixed(1000), 0)
     scheduler.start(0)
     scheduler.taken(30, 30, 0)
     scheduler.request(Trigger.OUTPUT_FULL, 40)
     assert scheduler.next_start == 60
     scheduler.request(Trigger.OUTPUT_FULL, 50)
-    assert scheduler.early[Trigger.OUTPUT_FULL] == 1, "it was to start then already"
+    assert scheduler.early[Trigger.OUTPUT_FULL] == 1, "the checkpoint was already scheduled for that time"
     scheduler.start(60)
     scheduler.taken(65, 5, 0)
     scheduler.request(Trigger.OUTPUT_FULL, 80)
@@ -87,8 +87,8 @@ def test_an_epoch_that_is_asked_for_waits_until_the_guest_has_run_as_long_as_it_
 
 
 def play(policy: IntervalPolicy, trace: Trace, *, slower: float = 1.0, arena: int = 1 << 20) -> tuple[list[Epoch], int]:
-    """Epochs over the whole trace, and how often one did not fit; one is taken once the one before is acked. `slower`:
-    than the model's machine. `arena`: pages.
+    """Simulate a trace, one epoch at a time. Return the epochs and the number of overflows. `slower`: a factor on all
+    costs. `arena`: in pages.
     """
     scheduler = Scheduler(policy, 0)
     now = last = acked = overflows = 0
@@ -129,13 +129,13 @@ def share(epochs: list[Epoch]) -> float:
 
 
 def latency(epochs: list[Epoch]) -> float:
-    """How long an answer waits on average. More answers are sent in a longer interval."""
+    """Return the mean output delay, weighted by the interval, because a longer one has more packets."""
     whole = sum(epoch.interval for epoch in epochs)
     return sum((one.interval / 2 + one.pause + one.ack) * one.interval for one in epochs) / whole
 
 
-def unrest(epochs: list[Epoch]) -> float:
-    """How far the longest of most intervals is from the shortest of most: one in ten at either end does not count."""
+def spread(epochs: list[Epoch]) -> float:
+    """Return the ratio of the 90th to the 10th percentile of the intervals."""
     intervals = sorted(epoch.interval for epoch in epochs)
     return intervals[len(intervals) * 9 // 10] / intervals[len(intervals) // 10]
 
@@ -148,18 +148,18 @@ LOADS: dict[str, tuple[Trace, list[float]]] = {"oltp": (OLTP, []), "idle": (IDLE
 
 @pytest.mark.parametrize("load", LOADS)
 @pytest.mark.parametrize("target", [0.005, 0.02, 0.1])
-def test_the_guest_stands_still_no_more_than_it_is_to(load: str, target: float) -> None:
+def test_max_overhead_is_met(load: str, target: float) -> None:
     trace, changes = LOADS[load]
     for window in windows(play(MaxOverhead(target), trace)[0], changes):
         assert share(window) <= target
         shortest = min(epoch.interval for epoch in window)
-        if shortest * S > 1.1 * SHORTEST_NS:  # else it cannot be more often
-            assert share(window) > target / 2, "its answers wait for nothing"
-        assert unrest(window) <= STEADY
+        if shortest * S > 1.1 * SHORTEST_NS:  # otherwise the lower bound applies
+            assert share(window) > target / 2, "output is delayed needlessly"
+        assert spread(window) <= STEADY
 
 
 @pytest.mark.parametrize("target", [0.005, 0.02, 0.1])
-def test_a_load_that_begins_is_followed_within_seconds(target: float) -> None:
+def test_max_overhead_follows_load_change_within_seconds(target: float) -> None:
     """Each epoch moves the interval by a quarter at most, so that no single one makes it jump."""
     trace, changes = LOADS["changing"]
     epochs, _ = play(MaxOverhead(target), trace)
@@ -171,32 +171,30 @@ def test_a_load_that_begins_is_followed_within_seconds(target: float) -> None:
 
 @pytest.mark.parametrize("load", LOADS)
 @pytest.mark.parametrize("target_ms", [30, 60, 200])
-def test_what_it_sends_waits_no_longer_than_it_is_to(load: str, target_ms: int) -> None:
+def test_added_latency_is_met(load: str, target_ms: int) -> None:
     trace, changes = LOADS[load]
     target = target_ms / 1000
     for window in windows(play(AddedLatency(target_ms * MS), trace)[0], changes):
         could = min(epoch.pause + epoch.ack for epoch in window) * 1.5  # of the shortest interval that makes sense
         assert latency(window) <= max(target, 1.2 * could)
         if could < target / 2:
-            assert latency(window) > target / 2, "it is stopped more often than need be"
-        assert unrest(window) <= STEADY
+            assert latency(window) > target / 2, "checkpoints are needlessly frequent"
+        assert spread(window) <= STEADY
 
 
 @pytest.mark.parametrize("policy", [MaxOverhead(0.001), AddedLatency(5 * MS)])
-def test_a_target_that_cannot_be_kept_ends_at_a_bound_and_stays_there(policy: IntervalPolicy) -> None:
+def test_unreachable_target_settles_at_bound(policy: IntervalPolicy) -> None:
     epochs, _ = play(policy, WRITER * 12, slower=20)
     for window in windows(epochs, [], 30.0)[-1:]:
         intervals = [epoch.interval for epoch in window]
-        assert unrest(window) <= STEADY
+        assert spread(window) <= STEADY
         assert min(intervals) >= SHORTEST_NS / S
         assert max(intervals) <= 1.01 * LONGEST_NS / S
 
 
 @pytest.mark.parametrize("policy", [MaxOverhead(0.005), MaxOverhead(0.02), AddedLatency(1000 * MS)])
-def test_it_does_not_outgrow_the_arena(policy: IntervalPolicy) -> None:
-    """A guest that writes 40,000 pages a second, never one again, and an arena of 8192, which the targets would fill in
-    more than a second.
-    """
+def test_interval_keeps_dirty_set_within_arena(policy: IntervalPolicy) -> None:
+    """The guest dirties 40,000 new pages per second. The arena has 8192, and the targets alone would allow over 1 s."""
     writer = Trace([{FIRST: 200}] * (30 * 200))
     epochs, overflows = play(policy, writer, arena=8192)
     assert overflows == 0
@@ -204,35 +202,35 @@ def test_it_does_not_outgrow_the_arena(policy: IntervalPolicy) -> None:
 
 
 @pytest.mark.parametrize("policy", [MaxOverhead(0.001), AddedLatency(2000 * MS)])
-def test_a_burst_that_fills_the_arena_shortens_it(policy: IntervalPolicy) -> None:
+def test_overflow_shortens_interval(policy: IntervalPolicy) -> None:
     quiet, burst = Trace([{FIRST: 1}] * 4000), Trace([{FIRST: 200}] * 2000)
     epochs, overflows = play(policy, quiet + burst, arena=8192)
     assert 0 < overflows <= 3
     assert all(epoch.interval < 8192 / 40_000 for epoch in epochs if epoch.at > 23)
 
 
-def test_a_map_that_has_changed_does_not_make_it_tiny() -> None:
-    """Every page is dirty then, once."""
+def test_overflow_shrinks_interval_at_most_to_quarter() -> None:
+    """A change of the memory map dirties every page once."""
     interval = MaxOverhead(0.02).create()
     before = interval.ns
     interval.overflowed(500)
     assert interval.ns == before // 4
 
 
-def test_a_pause_for_nothing_counts() -> None:
+def test_failed_pause_lengthens_interval() -> None:
     interval = MaxOverhead(0.01).create()
     before = interval.ns
     interval.paused(50 * MS, 0, interval.ns)
     assert interval.ns > before
 
 
-def test_a_lost_load_shortens_it_within_seconds() -> None:
+def test_interval_recovers_within_seconds_after_slow_acks() -> None:
     interval = AddedLatency(30 * MS).create()
     for _ in range(100):
         interval.paused(MS, 0.1, interval.ns)
         interval.acked(20_000 * MS)
     assert interval.ns == LONGEST_NS
-    for _ in range(15):  # of what was expected
+    for _ in range(15):  # lets the moving average decay
         interval.acked(MS)
     waited = 0
     while interval.ns > 60 * MS:
@@ -242,7 +240,7 @@ def test_a_lost_load_shortens_it_within_seconds() -> None:
     assert waited < 30 * S
 
 
-def test_one_long_epoch_moves_it_little() -> None:
+def test_single_long_pause_changes_interval_little() -> None:
     interval = MaxOverhead(0.02).create()
     for _ in range(100):
         interval.paused(MS, 0, interval.ns)
@@ -254,8 +252,8 @@ def test_one_long_epoch_moves_it_little() -> None:
     assert abs(interval.ns - before) <= 0.1 * before
 
 
-def test_epochs_are_not_taken_faster_than_they_are_acked() -> None:
-    """Where pause and ack alone take longer than what an answer may wait for."""
+def test_interval_is_at_least_pause_plus_ack() -> None:
+    """Pause and ack alone exceed the latency target."""
     interval = AddedLatency(5 * MS).create()
     for _ in range(100):
         interval.paused(10 * MS, 0, interval.ns)
@@ -266,7 +264,7 @@ def test_epochs_are_not_taken_faster_than_they_are_acked() -> None:
 # ------------------------------------------------------------ on demand
 
 
-def answers(
+def output_delays(
     policy: IntervalPolicy, sent: list[int], *, pages: int = 0, slower: float = 1.0
 ) -> tuple[list[int], list[int]]:
     """Return how many ns each packet waits that a guest sends at the times `sent`, and when the epochs start. The guest
@@ -308,31 +306,31 @@ ON_DEMAND = OnDemand(100 * MS, S)
 
 
 @pytest.mark.parametrize(("rate", "most_ms"), [(1, 12), (10, 32)])
-def test_an_epoch_starts_as_soon_as_output_waits(rate: int, most_ms: int) -> None:
-    waits, starts = answers(ON_DEMAND, at_random(rate))
+def test_on_demand_checkpoint_starts_when_output_waits(rate: int, most_ms: int) -> None:
+    waits, starts = output_delays(ON_DEMAND, at_random(rate))
     assert sum(waits) / len(waits) < most_ms * MS
-    assert all(b - a >= 100 * MS for a, b in zip(starts, starts[1 + BURST_EPOCHS :], strict=False)), "no more at once"
+    assert all(b - a >= 100 * MS for a, b in zip(starts, starts[1 + BURST_EPOCHS :], strict=False)), (
+        "the burst limit holds"
+    )
 
 
 @pytest.mark.parametrize("slower", [1, 10])
 @pytest.mark.parametrize("pages", [0, 1000, 10_000, 40_000])
 @pytest.mark.parametrize("rate", [0.2, 1, 10, 100])
-def test_no_guest_answers_later_on_demand_than_at_a_fixed_interval(rate: float, pages: int, slower: float) -> None:
-    """Also one that writes so much that a second of it takes longer to send than an interval. 5%: the link is busy all
-    the time.
-    """
+def test_on_demand_delay_is_at_most_that_of_fixed_interval(rate: float, pages: int, slower: float) -> None:
+    """Also if one second of writes takes longer than an interval to send. The 5% margin covers a saturated link."""
     sent = at_random(rate)
-    on_demand, _ = answers(ON_DEMAND, sent, pages=pages, slower=slower)
-    fixed, _ = answers(Fixed(100 * MS), sent, pages=pages, slower=slower)
+    on_demand, _ = output_delays(ON_DEMAND, sent, pages=pages, slower=slower)
+    fixed, _ = output_delays(Fixed(100 * MS), sent, pages=pages, slower=slower)
     assert sum(on_demand) <= 1.05 * sum(fixed)
 
 
-def test_an_idle_guest_is_paused_once_in_the_longest_interval() -> None:
-    _, starts = answers(ON_DEMAND, [60 * S])
+def test_on_demand_idle_guest_uses_longest_interval() -> None:
+    _, starts = output_delays(ON_DEMAND, [60 * S])
     assert {b - a for a, b in zip(starts[-50:-1], starts[-49:-1], strict=False)} == {S}
 
 
-def test_a_guest_that_sends_something_after_each_pause_is_paused_no_more_than_without() -> None:
+def test_on_demand_packet_after_each_pause_adds_no_checkpoints() -> None:
     """For example, a guest that sends log lines about the pause to another host."""
     scheduler = Scheduler(ON_DEMAND, 0)
     for epoch in range(100):
@@ -341,11 +339,11 @@ def test_a_guest_that_sends_something_after_each_pause_is_paused_no_more_than_wi
         scheduler.start(start)
         scheduler.taken(start + 2 * MS, MS, 0.1)
         scheduler.request(Trigger.OUTPUT_WAITS, start + 3 * MS)
-    assert scheduler.next_start <= 100 * 100 * MS, "nor do its users wait for longer"
+    assert scheduler.next_start <= 100 * 100 * MS, "and output waits no longer either"
 
 
-def test_a_new_connection_has_its_first_answer_without_waiting_for_an_interval() -> None:
-    """Both sides speak in turns: a handshake of TCP, two of TLS, a request."""
+def test_on_demand_burst_covers_connection_setup() -> None:
+    """Four round trips: one for TCP, two for TLS, and the request."""
     scheduler, now = Scheduler(ON_DEMAND, 0), 10 * S
     for _ in range(4):
         scheduler.start(now)
@@ -355,7 +353,7 @@ def test_a_new_connection_has_its_first_answer_without_waiting_for_an_interval()
     assert now == 10 * S + 100 * MS, "the fifth waits"
 
 
-def test_output_that_waits_is_not_forgotten_when_an_epoch_fails() -> None:
+def test_on_demand_failed_checkpoint_is_retried_after_min_interval() -> None:
     scheduler = Scheduler(ON_DEMAND, 0)
     scheduler.start(0)
     scheduler.taken(MS, MS, 0)
@@ -366,7 +364,7 @@ def test_output_that_waits_is_not_forgotten_when_an_epoch_fails() -> None:
 
 
 @pytest.mark.parametrize("pause_ms", [1, 10, 100])
-def test_a_guest_that_answers_on_demand_stands_still_no_more_than_it_is_to(pause_ms: int) -> None:
+def test_on_demand_respects_max_overhead(pause_ms: int) -> None:
     scheduler = Scheduler(OnDemand(20 * MS, 100 * MS, share=0.05), 0)
     for _ in range(200):
         start = scheduler.next_start

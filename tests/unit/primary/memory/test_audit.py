@@ -1,4 +1,4 @@
-"""Digests wait until it is known that their pages have not changed since the log was read."""
+"""Audit digests are delayed until the dirty log confirms that their pages have not changed."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def pages(*pfns: int) -> Bitmap:
     return bitmap
 
 
-def test_digests_go_out_later_without_those_of_pages_that_have_changed_since() -> None:
-    """A packet was put into page 2 after the log was read, and a disk has just done with page 4."""
+def test_digests_are_delayed_and_omit_changed_pages() -> None:
+    """A packet arrives in page 2 after the log was read, and a disk request completes on page 4."""
     audit = AuditQueue(PFNS, unlogged={3}, wait_ns=WAIT)
     audit.changed(pages(1))  # before
     assert audit.epoch(entries(1, 2, 3, 4, 5), KEY, 0) == b""
@@ -33,11 +33,11 @@ def test_digests_go_out_later_without_those_of_pages_that_have_changed_since() -
     assert audit.epoch(entries(7), KEY, 14) == b"", "the last of them has not waited long enough"
     assert audit.epoch(entries(8), KEY, 15) == entries(1, 5, 6)
     assert audit.epoch(b"", KEY, 24) == b""
-    assert audit.epoch(b"", KEY, 40) == entries(8), "what changed before is forgotten with the others"
+    assert audit.epoch(b"", KEY, 40) == entries(8), "earlier changes are cleared with their batch"
 
 
-def test_what_would_be_thrown_away_is_not_taken() -> None:
-    """Pages that were taken for nothing would wait for another turn, which may miss them as well."""
+def test_gathers_is_false_when_digests_would_be_dropped() -> None:
+    """Otherwise the audit cursor would skip those pages until its next pass, which might skip them again."""
     audit = AuditQueue(PFNS, wait_ns=WAIT)
     took: list[int] = []
     gave: list[int] = []
@@ -49,11 +49,11 @@ def test_what_would_be_thrown_away_is_not_taken() -> None:
         gave += [pfn for pfn, _ in AUDIT_ENTRY.iter_unpack(audit.epoch(taken, KEY, now))]
     assert len(took) > 40
     assert gave == took[: len(gave)]
-    assert len(took) - len(gave) <= WAIT + 1, "which wait yet"
+    assert len(took) - len(gave) <= WAIT + 1, "these are still waiting"
 
 
-def test_an_audit_that_finds_nothing_clean_at_first_begins_later() -> None:
-    """An audit finds nothing clean after the first copy of a guest that writes to all of its memory, for one."""
+def test_audit_without_clean_pages_starts_later() -> None:
+    """For example, after the full sync of a guest that writes to all of its memory."""
     audit = AuditQueue(PFNS, wait_ns=WAIT)
     for now in range(0, 5 * WAIT, 2 * WAIT):
         assert audit.epoch(b"", KEY, now) == b""
@@ -62,7 +62,7 @@ def test_an_audit_that_finds_nothing_clean_at_first_begins_later() -> None:
     assert audit.epoch(b"", KEY, 10 * WAIT) == entries(2)
 
 
-def test_no_more_are_gathered_than_can_be_compared() -> None:
+def test_batch_size_is_limited() -> None:
     audit = AuditQueue(PFNS, wait_ns=WAIT)
     many = entries(*range(MAX_BATCH_BYTES // AUDIT_ENTRY.size))
     audit.epoch(many, KEY, 0)
@@ -70,7 +70,7 @@ def test_no_more_are_gathered_than_can_be_compared() -> None:
     assert audit.epoch(b"", KEY, WAIT) == many
 
 
-def test_digests_of_one_session_are_nothing_in_the_next() -> None:
+def test_new_session_discards_waiting_digests() -> None:
     audit = AuditQueue(PFNS, wait_ns=WAIT)
     audit.epoch(entries(1), KEY, 0)
     other = DigestKey(b"\1" * 32)

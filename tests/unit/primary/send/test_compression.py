@@ -1,7 +1,7 @@
-"""Reduced pages come back unchanged, and reduction that does not pay turns itself off.
+"""Compressed pages decode correctly, and compression is disabled where it saves no time.
 
-The judgement is tried on machines made of numbers: so many nanoseconds for an octet on the wire, in each stage, and
-so much left of it.
+The policy is tested on simulated machines, given by the cost per byte of the wire and of each stage, and by each
+stage's compression ratio.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ MIB = 1 << 20
 
 
 class Ticks:
-    """A clock that goes on by one each time that somebody looks."""
+    """A clock that advances by one at each reading."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -63,17 +63,17 @@ def words_frame(kind: Kind, *words: int) -> Frame:
 
 
 class Pair:
-    """A reducer, and the pages that a standby holds."""
+    """A compressor, and the secondary's pages."""
 
-    def __init__(self, plan: CompressionPolicy | None = None) -> None:
-        self.compressor = Compressor(plan or AlwaysCompress(), MIB, Ticks())
-        self.expander = Decompressor()
+    def __init__(self, policy: CompressionPolicy | None = None) -> None:
+        self.compressor = Compressor(policy or AlwaysCompress(), MIB, Ticks())
+        self.decompressor = Decompressor()
         self.image = bytearray(NR_PFNS * PAGE)
         self.populated = Bitmap(NR_PFNS)
         self.nbytes = 0  # sent by the last part
 
     def part(self, *frames: Frame) -> None:
-        """Ships a part and lays it in; raises DeltaBaseError."""
+        """Compress a part, and apply it to the secondary's pages. Raises DeltaBaseError."""
         self.compressor.begin(final=True)
         self.nbytes = 0
         came: list[CompressedPages] = []
@@ -87,7 +87,7 @@ class Pair:
                 records.append(frame.payload)
         self.compressor.sent(10)
         image = (address_of(self.image), self.populated)
-        records += [self.expander.decompress(pages, KEY, NR_PFNS, image, None) for pages in came]
+        records += [self.decompressor.decompress(pages, KEY, NR_PFNS, image, None) for pages in came]
         sent = [frame.payload for frame in frames if frame.kind is Kind.PAGES]
         assert sorted(map(bytes, records)) == sorted(map(bytes, sent))
         for record in records:
@@ -113,14 +113,14 @@ def noise(seed: int) -> bytes:
 
 
 def poked(page: bytes, rng: random.Random, words: int) -> bytes:
-    delta_encoded = bytearray(page)
+    changed = bytearray(page)
     for at in rng.sample(range(512), words):
-        struct.pack_into("<Q", delta_encoded, 8 * at, rng.getrandbits(64))
-    return bytes(delta_encoded)
+        struct.pack_into("<Q", changed, 8 * at, rng.getrandbits(64))
+    return bytes(changed)
 
 
 @pytest.mark.parametrize(("words", "times"), [(1, 100), (8, 30)])
-def test_a_few_changed_words_of_a_page_take_next_to_nothing(pair: Pair, words: int, times: int) -> None:
+def test_small_changes_give_small_deltas(pair: Pair, words: int, times: int) -> None:
     rng = random.Random(words)
     pages = {pfn: noise(pfn) for pfn in range(32)}
     pair.part(pages_frame(pages))
@@ -129,7 +129,7 @@ def test_a_few_changed_words_of_a_page_take_next_to_nothing(pair: Pair, words: i
     assert pair.nbytes * times < 32 * PAGE
 
 
-def test_what_cannot_be_reduced_goes_as_it_is(pair: Pair) -> None:
+def test_incompressible_frame_is_sent_unchanged(pair: Pair) -> None:
     for start in range(3):
         frame = pages_frame({pfn: noise(1000 * start + pfn) for pfn in range(32)})
         pair.part(frame)
@@ -143,7 +143,7 @@ def test_pages_of_text_are_compressed(pair: Pair) -> None:
     assert pair.nbytes * 4 < 32 * PAGE
 
 
-def test_pages_that_became_zero_or_went_are_forgotten(pair: Pair) -> None:
+def test_zero_and_unpopulated_pages_leave_cache(pair: Pair) -> None:
     page = noise(1)
     pair.part(pages_frame({3: page, 4: page}))
     pair.part(words_frame(Kind.ZERO, 3), words_frame(Kind.UNPOPULATED, 0xF << 60 | 4))
@@ -151,30 +151,30 @@ def test_pages_that_became_zero_or_went_are_forgotten(pair: Pair) -> None:
     pair.part(pages_frame({3: poked(page, random.Random(1), 1), 4: page}))
 
 
-def test_a_history_that_is_wrong_is_found_and_nothing_is_taken_in(pair: Pair) -> None:
+def test_wrong_cache_is_detected_and_nothing_is_applied(pair: Pair) -> None:
     page = noise(1)
     pair.part(pages_frame({3: page}))
-    pair.image[3 * PAGE + 100] ^= 1  # the standby has something else
+    pair.image[3 * PAGE + 100] ^= 1  # the secondary's page differs
     before = bytes(pair.image)
     with pytest.raises(DeltaBaseError, match="differ from the primary's"):
         pair.part(pages_frame({3: poked(page, random.Random(1), 1)}))
     assert pair.image == before
-    # Sent again as it is; what is known begins anew.
+    # The retransmission is uncompressed, and the cache starts empty.
     pair.compressor.invalidate_cache()
     pair.part(pages_frame({3: noise(2)}))
     pair.part(pages_frame({3: poked(noise(2), random.Random(1), 1)}))
     assert pair.nbytes < 200
 
 
-def test_changes_of_a_page_that_is_not_there_are_refused(pair: Pair) -> None:
+def test_delta_for_missing_page_is_rejected(pair: Pair) -> None:
     pair.part(pages_frame({3: noise(1)}))
     pair.populated = Bitmap(NR_PFNS)
     with pytest.raises(DeltaBaseError, match="that the replica does not have"):
         pair.part(pages_frame({3: noise(1)}))
 
 
-class Whims(AlwaysCompress):
-    """Decides by chance, from part to part."""
+class RandomPolicy(AlwaysCompress):
+    """Chooses random settings for each part."""
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__()
@@ -187,12 +187,12 @@ class Whims(AlwaysCompress):
         self.calibrating = self._rng.random() < 0.2
 
 
-@given(seed=st.integers(0, 1 << 30), whims=st.booleans())
+@given(seed=st.integers(0, 1 << 30), randomized=st.booleans())
 @settings(deadline=None)
-def test_whatever_is_sent_arrives(seed: int, whims: bool) -> None:
-    """Parts of every kind of page, through a history too small for them, parts going astray in between."""
+def test_random_parts_decode_correctly(seed: int, randomized: bool) -> None:
+    """With all kinds of pages, a cache that is too small, and parts that are lost."""
     rng = random.Random(seed)
-    pair = Pair(Whims(rng) if whims else AlwaysCompress())
+    pair = Pair(RandomPolicy(rng) if randomized else AlwaysCompress())
     for _ in range(rng.randrange(2, 12)):
         pages = {}
         for pfn in rng.sample(range(NR_PFNS), rng.randrange(1, 20)):
@@ -200,7 +200,7 @@ def test_whatever_is_sent_arrives(seed: int, whims: bool) -> None:
             new = poked(old, rng, rng.choice([0, 1, 3, 100, 300]))
             pages[pfn] = rng.choice([new, noise(rng.randrange(3)), b"text" * 1024])
         pair.part(pages_frame(pages))
-        if rng.random() < 0.2:  # shipped and never acked: the standby has nothing of it
+        if rng.random() < 0.2:  # sent but never acked, so the secondary does not have it
             pair.compressor.begin(final=True)
             pair.compressor.compress(pages_frame({rng.randrange(NR_PFNS): noise(7)}))
             if rng.random() < 0.1:
@@ -210,14 +210,14 @@ def test_whatever_is_sent_arrives(seed: int, whims: bool) -> None:
     pair.compressor.close()
 
 
-# ---------------------------------------------------------------- whether it pays
+# ---------------------------------------------------------------- the adaptive policy
 
 
 @dataclass
 class Machine:
-    """A link and the processors at its ends, as a part of `nbytes` meets them."""
+    """The costs of a link and its two hosts, for a part of `nbytes`."""
 
-    wire: float  # ns an octet
+    wire: float  # ns per byte
     changes_cost: float = 0.4
     changes_left: float = 1.0
     codec_cost: float = 2.5
@@ -225,44 +225,44 @@ class Machine:
     nbytes: int = 8 * MIB
     frame: int = MIB
 
-    def part(self, plan: AdaptiveCompression, *, final: bool = True) -> float:
-        """The share of a part that goes out."""
-        plan.begin(final=final)
-        left = self.nbytes / plan.every
-        plan.delta_encoded(round(left), round(left * self.changes_left), round(left * self.changes_cost))
-        body = self.nbytes * (self.changes_left if plan.every == 1 else 1.0)
+    def part(self, policy: AdaptiveCompression, *, final: bool = True) -> float:
+        """Simulate one part, and return the fraction of it that is sent."""
+        policy.begin(final=final)
+        left = self.nbytes / policy.every
+        policy.delta_encoded(round(left), round(left * self.changes_left), round(left * self.changes_cost))
+        body = self.nbytes * (self.changes_left if policy.every == 1 else 1.0)
         out = 0.0
         for _ in range(self.nbytes // self.frame):
             share = body * self.frame / self.nbytes
-            if plan.compress:
-                plan.compressed(round(share), round(share * self.codec_left), round(share * self.codec_cost))
+            if policy.compress:
+                policy.compressed(round(share), round(share * self.codec_left), round(share * self.codec_cost))
                 share *= self.codec_left
             out += share
-        if plan.calibrating:
+        if policy.calibrating:
             out = self.nbytes
-        plan.sent(self.nbytes, round(out), max(1, round(out * self.wire)))
+        policy.sent(self.nbytes, round(out), max(1, round(out * self.wire)))
         return out / self.nbytes
 
 
-def settled(machine: Machine, plan: AdaptiveCompression | None = None, parts: int = 100) -> AdaptiveCompression:
-    plan = plan or AdaptiveCompression()
-    for _ in range(20):  # the first copy
+def settled(machine: Machine, policy: AdaptiveCompression | None = None, parts: int = 100) -> AdaptiveCompression:
+    policy = policy or AdaptiveCompression()
+    for _ in range(20):  # the full sync
         first = Machine(machine.wire, codec_cost=machine.codec_cost, codec_left=machine.codec_left)
-        first.part(plan, final=False)
+        first.part(policy, final=False)
     for _ in range(parts):
-        machine.part(plan)
-    return plan
+        machine.part(policy)
+    return policy
 
 
-ENCRYPTED = 4.0  # ns an octet: CURVE on one core
+ENCRYPTED = 4.0  # ns per byte: CURVE on one core
 GIGABIT = 8.0
-FAST = 0.3  # no link that we know
+FAST = 0.3  # faster than any real link
 
 
-def test_changes_that_pay_stay_on() -> None:
-    plan = settled(Machine(ENCRYPTED, changes_left=0.03))
-    assert plan.every == 1
-    assert Machine(ENCRYPTED, changes_left=0.03).part(plan) < 0.05
+def test_delta_stays_enabled_while_it_saves_time() -> None:
+    policy = settled(Machine(ENCRYPTED, changes_left=0.03))
+    assert policy.every == 1
+    assert Machine(ENCRYPTED, changes_left=0.03).part(policy) < 0.05
 
 
 @pytest.mark.parametrize(
@@ -274,156 +274,156 @@ def test_changes_that_pay_stay_on() -> None:
     ],
     ids=["noise", "little", "fast"],
 )
-def test_changes_that_do_not_pay_are_looked_for_less_and_less(machine: Machine) -> None:
-    plan = settled(machine)
-    assert plan.every == MAX_STRIDE
-    assert machine.part(plan) == 1
+def test_useless_delta_is_sampled_at_max_stride(machine: Machine) -> None:
+    policy = settled(machine)
+    assert policy.every == MAX_STRIDE
+    assert machine.part(policy) == 1
 
 
-def test_a_guest_that_never_writes_much_at_once_teaches_as_well() -> None:
-    """Such a guest had little to be copied at first, too."""
-    machine, plan = Machine(ENCRYPTED, nbytes=MIB // 2, frame=MIB // 2), AdaptiveCompression()
+def test_small_parts_are_enough_to_evaluate_delta() -> None:
+    """Such a guest also has a small full sync."""
+    machine, policy = Machine(ENCRYPTED, nbytes=MIB // 2, frame=MIB // 2), AdaptiveCompression()
     for _ in range(100):
-        machine.part(plan)
-    assert plan.every == MAX_STRIDE
+        machine.part(policy)
+    assert policy.every == MAX_STRIDE
 
 
-def test_changes_come_back_when_they_pay_and_are_given_time_to() -> None:
-    plan = settled(Machine(ENCRYPTED, changes_left=1.0))
+def test_delta_is_reenabled_and_warms_up() -> None:
+    policy = settled(Machine(ENCRYPTED, changes_left=1.0))
     good = Machine(ENCRYPTED, changes_left=0.03)
     parts = 0
-    while plan.every != 1:
-        good.part(plan)
+    while policy.every != 1:
+        good.part(policy)
         parts += 1
     assert parts < 20
-    # Nothing is known at first of the pages that were not in the sample.
+    # At first the cache has only the sampled pages.
     for _ in range(WARM_UP):
-        Machine(ENCRYPTED, changes_left=0.95).part(plan)
+        Machine(ENCRYPTED, changes_left=0.95).part(policy)
     for _ in range(50):
-        good.part(plan)
-    assert plan.every == 1
+        good.part(policy)
+    assert policy.every == 1
 
 
-def test_the_codec_is_on_where_the_wire_is_slower_than_it() -> None:
+def test_codec_is_enabled_only_on_slow_wire() -> None:
     slow = settled(Machine(GIGABIT, codec_left=0.4))
     assert Machine(GIGABIT, codec_left=0.4).part(slow) < 0.5
     fast = settled(Machine(ENCRYPTED, codec_left=0.4))
     outs = [Machine(ENCRYPTED, codec_left=0.4).part(fast) for _ in range(32)]
-    assert min(outs) > 0.9  # one frame of eight is tried, now and then
+    assert min(outs) > 0.9  # an occasional probe of one frame in eight
     assert outs.count(1) >= 29
 
 
-def test_what_has_been_compressed_already_is_tried_less_and_less() -> None:
-    plan = AdaptiveCompression()
-    begun = [part for part in range(2000) if plan_compresses(plan)]
+def test_incompressible_data_is_probed_with_backoff() -> None:
+    policy = AdaptiveCompression()
+    begun = [part for part in range(2000) if probes_codec(policy)]
     apart = [later - one for one, later in itertools.pairwise(begun)]
     assert apart == [16, 32, 64, 128, *[MAX_PROBE_PERIOD] * 6]
 
 
-def test_the_codec_is_found_to_pay_after_a_long_time_without() -> None:
-    plan = settled(Machine(GIGABIT), parts=2000)
+def test_codec_is_reenabled_after_long_idle_period() -> None:
+    policy = settled(Machine(GIGABIT), parts=2000)
     good = Machine(GIGABIT, codec_left=0.4)
-    outs = [good.part(plan) for _ in range(2 * MAX_PROBE_PERIOD)]
+    outs = [good.part(policy) for _ in range(2 * MAX_PROBE_PERIOD)]
     assert outs[-1] < 0.5
 
 
-def test_a_wire_that_has_become_slower_turns_the_codec_on_soon() -> None:
-    plan = settled(Machine(ENCRYPTED, codec_left=0.4), parts=2000)
-    assert not plan.compress
+def test_slower_wire_enables_codec_soon() -> None:
+    policy = settled(Machine(ENCRYPTED, codec_left=0.4), parts=2000)
+    assert not policy.compress
     slow = Machine(100.0, codec_left=0.4)
-    outs = [slow.part(plan) for _ in range(MIN_PROBE_PERIOD)]
+    outs = [slow.part(policy) for _ in range(MIN_PROBE_PERIOD)]
     assert outs[-1] < 0.5
 
 
-def plan_compresses(plan: AdaptiveCompression) -> bool:
-    plan.begin(final=True)
-    on = plan.compress
+def probes_codec(policy: AdaptiveCompression) -> bool:
+    policy.begin(final=True)
+    on = policy.compress
     if on:
-        plan.compressed(MIB, MIB, 3 * MIB)
-    plan.sent(MIB, MIB, 8 * MIB)
+        policy.compressed(MIB, MIB, 3 * MIB)
+    policy.sent(MIB, MIB, 8 * MIB)
     return on
 
 
-def test_a_wire_that_has_become_faster_is_noticed() -> None:
-    """One part in so many goes unreduced, because reduced ones do not show how fast the wire is."""
-    plan = settled(Machine(ENCRYPTED, changes_left=0.03))
+def test_faster_wire_is_detected_by_calibration() -> None:
+    """Some parts are sent uncompressed, because compressed ones do not reveal the wire's speed."""
+    policy = settled(Machine(ENCRYPTED, changes_left=0.03))
     fast = Machine(FAST, changes_left=0.03)
     calibrating = 0
     for _ in range(20 * CALIBRATION_PERIOD):
-        calibrating += fast.part(plan) == 1 and plan.calibrating
-        if plan.every > 1:
+        calibrating += fast.part(policy) == 1 and policy.calibrating
+        if policy.every > 1:
             break
-    assert plan.every > 1
+    assert policy.every > 1
     assert calibrating <= 10
 
 
-def test_nothing_flaps_where_gain_and_cost_are_even() -> None:
+def test_policy_does_not_flap_at_break_even() -> None:
     """Costs 0.8, saves 0.8 on average, each time a little more or less."""
     rng = random.Random(1)
-    plan = settled(Machine(ENCRYPTED, changes_left=0.8))
-    changes, before = 0, plan.every == 1
+    policy = settled(Machine(ENCRYPTED, changes_left=0.8))
+    changes, before = 0, policy.every == 1
     for _ in range(1000):
-        Machine(ENCRYPTED, changes_left=rng.uniform(0.76, 0.84)).part(plan)
-        changes += (plan.every == 1) != before
-        before = plan.every == 1
+        Machine(ENCRYPTED, changes_left=rng.uniform(0.76, 0.84)).part(policy)
+        changes += (policy.every == 1) != before
+        before = policy.every == 1
     assert changes <= 1
 
 
 @pytest.mark.parametrize("stalls", [1, 3])
-def test_a_link_that_stood_still_once_has_not_become_slow(stalls: int) -> None:
+def test_single_stall_does_not_enable_codec(stalls: int) -> None:
     machine = Machine(ENCRYPTED, codec_left=0.4)
-    plan = settled(machine)
-    assert not plan.compress
+    policy = settled(machine)
+    assert not policy.compress
     for _ in range(stalls):
-        Machine(ENCRYPTED * 90, codec_left=0.4).part(plan)
-    outs = [machine.part(plan) for _ in range(400)]
+        Machine(ENCRYPTED * 90, codec_left=0.4).part(policy)
+    outs = [machine.part(policy) for _ in range(400)]
     assert min(outs[300:]) > 0.9
 
 
-def test_epochs_without_pages_teach_nothing_and_hide_nothing() -> None:
+def test_empty_epochs_do_not_affect_policy() -> None:
     """One epoch in ten has nothing except a context."""
-    plan = settled(Machine(ENCRYPTED, changes_left=0.03))
+    policy = settled(Machine(ENCRYPTED, changes_left=0.03))
     fast = Machine(FAST, changes_left=0.03)
     for part in range(20 * CALIBRATION_PERIOD):
         if part % 10 == 0:
-            plan.begin(final=True)
-            plan.sent(500, 500, 100_000)
+            policy.begin(final=True)
+            policy.sent(500, 500, 100_000)
         else:
-            fast.part(plan)
-    assert plan.every > 1
+            fast.part(policy)
+    assert policy.every > 1
 
 
-def test_small_epochs_do_not_turn_off_what_bursts_gain_by() -> None:
-    """Looking at two pages takes as long as looking at fifty: the thread has to wake up."""
+def test_small_epochs_do_not_disable_delta_for_bursts() -> None:
+    """Encoding two pages takes as long as encoding fifty, because of the thread's wakeup."""
     small = Machine(ENCRYPTED, changes_cost=10.0, changes_left=0.03, nbytes=8 << 10, frame=8 << 10)
     burst = Machine(ENCRYPTED, changes_left=0.03)
-    plan = settled(burst)
+    policy = settled(burst)
     for _ in range(100):
         for _ in range(9):
-            small.part(plan)
-        assert burst.part(plan) < 0.05 or plan.calibrating
+            small.part(policy)
+        assert burst.part(policy) < 0.05 or policy.calibrating
 
 
-@pytest.mark.parametrize("plan", [AdaptiveCompression(), AlwaysCompress()], ids=["auto", "always"])
-def test_after_a_part_was_refused_nothing_is_reduced_for_a_while(plan: AdaptiveCompression | AlwaysCompress) -> None:
+@pytest.mark.parametrize("policy", [AdaptiveCompression(), AlwaysCompress()], ids=["auto", "always"])
+def test_refusal_disables_compression_with_backoff(policy: AdaptiveCompression | AlwaysCompress) -> None:
     def skipped() -> int:
         count = 0
         while True:
-            plan.begin(final=True)
-            if not plan.skip:
+            policy.begin(final=True)
+            if not policy.skip:
                 return count
-            plan.sent(100, 100, 1)
+            policy.sent(100, 100, 1)
             count += 1
 
     assert skipped() == 0
     pauses = []
     for _ in range(9):
-        plan.refused()
+        policy.refused()
         pauses.append(skipped())
     assert pauses == [15, 31, 63, 127, 255, 511, 1023, 1023, 1023]
 
 
-def test_a_reducer_whose_part_was_refused_begins_anew(pair: Pair) -> None:
+def test_refusal_empties_cache(pair: Pair) -> None:
     page = noise(1)
     pair.part(pages_frame({3: page}))
     pair.compressor.refused()
@@ -431,13 +431,13 @@ def test_a_reducer_whose_part_was_refused_begins_anew(pair: Pair) -> None:
         pair.part(pages_frame({3: page}))
         assert pair.nbytes > PAGE
     pair.part(pages_frame({3: page}))
-    assert pair.nbytes > PAGE  # looked at, and not known yet
+    assert pair.nbytes > PAGE  # encoded, but not cached before
     pair.part(pages_frame({3: page}))
     assert pair.nbytes < 200
 
 
-def test_small_epochs_are_not_sent_as_they_are_in_order_to_learn_nothing() -> None:
+def test_small_epochs_are_rarely_used_for_calibration() -> None:
     small = Machine(ENCRYPTED, changes_left=0.03, nbytes=64 << 10, frame=64 << 10)
-    plan = settled(small)
-    outs = [small.part(plan) for _ in range(4 * CALIBRATION_PERIOD)]
+    policy = settled(small)
+    outs = [small.part(policy) for _ in range(4 * CALIBRATION_PERIOD)]
     assert sum(out == 1 for out in outs) <= 4

@@ -1,0 +1,115 @@
+"""Memory capture: audit digests, late suspends, and the ownership of dirty bits."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from checkpointd.primary.memory import capture
+from checkpointd.primary.memory.audit import WAIT_NS
+from checkpointd.primary.memory.capture import MemoryCapture
+from checkpointd.primary.memory.dirty import DirtySet
+from checkpointd.wire.frames import AUDIT_ENTRY, Kind
+from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND, Guest, text
+
+PFNS = 200
+
+
+def memory_capture(guest: Guest, audit_pages: int) -> MemoryCapture:
+    return MemoryCapture(
+        guest.table,
+        guest.nr_pfns,
+        KEY,
+        arenas=1,
+        arena_pages=64,
+        mapping_budget=EXTENT * PAGE,
+        audit_pages=audit_pages,
+        suspend_timeout_ns=SECOND,
+    )
+
+
+def test_clean_pages_are_audited_unless_dirtied_later(
+    make_guest: Callable[..., Guest], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 0
+    monkeypatch.setattr(capture, "time", SimpleNamespace(monotonic_ns=lambda: now))
+    guest = make_guest()
+    memory = memory_capture(guest, audit_pages=4)
+
+    def take(*written: int) -> set[int]:
+        """Dirty these pages, take an epoch, and return the pfns that are audited with it."""
+        for pfn in written:
+            guest.write(pfn, text(pfn, now))
+        assert memory.take(0).status == 0
+        audits = [frame.payload for frame in memory.frames(0) if frame.kind is Kind.AUDIT]
+        memory.dirty.complete_epoch(0)
+        return {pfn for part in audits for pfn, _ in AUDIT_ENTRY.iter_unpack(part)}
+
+    assert take(1, 2, 3) == set()
+    assert take() == set(), "here their digests are taken"
+    assert take(2) == set()
+    now = 2 * WAIT_NS
+    assert take() == {1, 3}
+    memory.close()
+
+
+def test_maintain_resumes_guest_after_late_suspend(guest: Guest) -> None:
+    """While the secondary is disconnected, there is no next checkpoint that would resume the guest."""
+    memory = memory_capture(guest, audit_pages=0)
+    memory.maintain()
+    assert guest.journal() == "Rp", "a crashed engine may have requested a suspend"
+    guest.fail("suspend", error=errno.ETIMEDOUT, late=True)
+    assert memory.take(0).step == "suspend"
+    guest.journal()
+    memory.maintain()
+    memory.maintain()
+    assert guest.journal() == "RpRp"
+    assert memory.take(0).status == 0
+    guest.journal()
+    memory.maintain()
+    assert guest.journal() == "p"
+    guest.fail("suspend", error=errno.EBUSY)
+    assert memory.take(0).step == "suspend"
+    guest.fail("resume", error=errno.ESHUTDOWN)  # another process has suspended it
+    guest.journal()
+    memory.maintain()
+    memory.maintain()
+    assert guest.journal() == "Rpp"
+    memory.close()
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from(["stage", "keep", "settle", "requeue_all"]), st.sets(st.integers(0, PFNS - 1))))
+)
+def test_dirty_bit_is_kept_until_epoch_completes(steps: list[tuple[str, set[int]]]) -> None:
+    dirty = DirtySet(PFNS, 1)
+    expected: set[int] = set()
+    for step, pages in steps:
+        carried = dirty.carried[0]
+        match step:
+            case "stage" if not set(carried):
+                for page in pages:
+                    dirty.pending.add(page)
+                expected |= pages
+                carried.update(dirty.pending)
+                dirty.pending.clear()
+            case "keep":
+                dirty.retain(0)
+            case "settle":
+                expected -= set(carried) | set(dirty.unsettled)
+                dirty.complete_epoch(0)
+            case "requeue_all":
+                dirty.requeue_all()
+                assert set(dirty.pending) == expected
+        assert set(dirty.pending) | set(carried) | set(dirty.unsettled) == expected
+
+
+def test_mark_all_makes_every_page_pending() -> None:
+    dirty = DirtySet(PFNS, 2)
+    dirty.mark_all()
+    assert dirty.pending.count() == PFNS

@@ -1,0 +1,358 @@
+"""The sender thread, against a fake bulk link."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import queue
+import threading
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.native import DigestKey
+from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
+from checkpointd.primary.memory.capture import Frame
+from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, sender
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
+from checkpointd.wire import frames
+from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd
+from checkpointd.wire.messages import EVERYTHING
+from tests.support.oracles.resources import resource_usage
+
+TIMEOUT = 30.0  # s
+
+
+class FakeLink:
+    """A bulk link. Clear `writable` to block send(), and `flushed` to block flush()."""
+
+    def __init__(self) -> None:
+        self.sent: list[tuple[Header, bytes]] = []
+        self.writable = threading.Event()
+        self.flushed = threading.Event()
+        self.writable.set()
+        self.flushed.set()
+        self.tried = threading.Event()
+        self.waiting = threading.Event()
+        self.closed = 0
+        self.confirmed = self.round_trip_ns = 0
+        self.problem: Problem | None = None
+        self.answers: list[tuple[Header, bytes]] = []
+
+    def send(self, header: Header, payload: bytes | memoryview = b"", *, timeout_s: float) -> bool:
+        self.tried.set()
+        if not self.writable.wait(timeout_s):
+            return False
+        self.sent.append((header, bytes(payload)))
+        return True
+
+    def flush(self, timeout_s: float) -> bool:
+        self.waiting.set()
+        return self.flushed.wait(timeout_s)
+
+    def receive(self, timeout_s: float) -> tuple[Header, memoryview] | None:
+        return (lambda a: (a[0], memoryview(a[1])))(self.answers.pop(0)) if self.answers else None
+
+    def close(self) -> None:
+        self.closed += 1
+
+
+class Bench:
+    def __init__(self) -> None:
+        self.link = FakeLink()
+        self.reports: queue.Queue[Sent | SendFailed | ReplicaDigests] = queue.Queue()
+        self.fatal: queue.Queue[BaseException] = queue.Queue()
+        self.session = SendSession(7, 1, DigestKey(bytes(32)))
+        self.staged = self.nbytes = 0
+        self.sender = Sender(self.link, self.reports.put, self.fatal.put, self._count)  # type: ignore[arg-type] # a fake
+        self.sender.start()
+
+    def _count(self, staged: int, nbytes: int) -> None:
+        self.staged += staged
+        self.nbytes += nbytes
+
+    def known(self) -> mmap.mmap:
+        report = self.reports.get(timeout=TIMEOUT)
+        assert isinstance(report, ReplicaDigests)
+        assert report.digests is not None
+        return report.digests
+
+    def frames(self) -> list[Frame]:
+        payloads = [b"a" * 16, b"b" * 24]
+        return [Frame(Kind.PAGES, memoryview(payload), self.session.key.digest(payload)) for payload in payloads]
+
+
+@pytest.fixture
+def bench() -> Iterator[Bench]:
+    before = set(threading.enumerate())
+    made = Bench()
+    yield made
+    made.sender.close()
+    assert made.link.closed
+    assert made.fatal.empty()
+    assert set(threading.enumerate()) <= before  # one of an earlier test may have ended meanwhile
+
+
+def test_part_is_sent_in_order_with_part_end(bench: Bench) -> None:
+    bench.sender.send(bench.session, SendPart(0, 5, 1, final=True), bench.frames())
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 1)
+    headers = [header for header, _ in bench.link.sent]
+    assert [(h.kind, h.epoch, h.part, h.sequence) for h in headers] == [
+        (Kind.PAGES, 5, 1, 0),
+        (Kind.PAGES, 5, 1, 1),
+        (Kind.PART_END, 5, 1, 2),
+    ]
+    assert PartEnd.unpack(*bench.link.sent[-1]) == PartEnd(2, True, 40)
+    assert all(bench.session.key.digest(payload) == header.digest for header, payload in bench.link.sent)
+    assert bench.nbytes == 40 + 16
+
+
+def test_retransmission_sends_only_missing_frames(bench: Bench) -> None:
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True, ranges=((1, 1),)), bench.frames())
+    bench.reports.get(timeout=TIMEOUT)
+    assert [header.sequence for header, _ in bench.link.sent] == [1, 2]
+
+
+def test_aborted_part_sends_only_part_end(bench: Bench) -> None:
+    bench.link.writable.clear()
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.link.tried.wait(TIMEOUT)
+    bench.sender.abort_part(5, 0)
+    bench.link.writable.set()
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+    assert [header.sequence for header, _ in bench.link.sent] == [0, 2]
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True, ranges=EVERYTHING), bench.frames())
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+    assert [header.sequence for header, _ in bench.link.sent] == [0, 2, 0, 1, 2]
+
+
+def test_sent_is_reported_only_after_delivery(bench: Bench) -> None:
+    bench.link.flushed.clear()
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.link.waiting.wait(TIMEOUT)
+    assert bench.reports.empty()
+    bench.link.flushed.set()
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+
+
+def test_discard_interrupts_blocked_send_without_report(bench: Bench) -> None:
+    bench.link.writable.clear()
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.link.tried.wait(TIMEOUT)
+    assert bench.sender.discard(TIMEOUT)
+    assert bench.link.closed == 1
+    assert bench.reports.empty()
+    bench.link.writable.set()
+    bench.sender.send(bench.session, SendPart(0, 6, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(6, 0)
+
+
+def test_link_error_is_reported_and_closes_link(bench: Bench) -> None:
+    bench.link.send = Mock(side_effect=CheckpointdError("out of its bounds"))  # type: ignore[method-assign]
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=TIMEOUT) == SendFailed(5, 0, "out of its bounds")
+    assert bench.link.closed == 1
+
+
+def test_stalled_delivery_times_out(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The link is closed, and the secondary reports the missing frames on the next connection."""
+    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.POLL_INTERVAL)
+    bench.link.flushed.clear()
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    failed = bench.reports.get(timeout=TIMEOUT)
+    assert isinstance(failed, SendFailed)
+    assert "the secondary is not reading" in failed.error
+    assert bench.link.closed == 1
+
+
+def test_slow_link_does_not_time_out(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.POLL_INTERVAL)
+    flushes = iter([False] * 10 + [True])
+
+    def slowly(timeout_s: float) -> bool:
+        bench.link.confirmed += 1
+        return next(flushes)
+
+    bench.link.flush = slowly  # type: ignore[method-assign]
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+    assert bench.sender.confirmed_bytes == 11
+
+
+def test_connecting_has_longer_timeout(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a very slow link would reconnect forever."""
+    monkeypatch.setattr(sender, "SEND_TIMEOUT", 2 * sender.POLL_INTERVAL)
+    send, tries = bench.link.send, iter(range(10))
+
+    def connecting(header: Header, payload: bytes | memoryview = b"", *, timeout_s: float) -> bool:
+        bench.link.problem = None if next(tries, None) is None else Problem("unreachable", "no connection")
+        return not bench.link.problem and send(header, payload, timeout_s=timeout_s)
+
+    bench.link.send = connecting  # type: ignore[method-assign]
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+
+
+def test_discard_does_not_wait_for_remaining_frames(bench: Bench) -> None:
+    """A large part takes longer than the engine waits, even if the link never blocks."""
+    seen = threading.Event()
+    more = threading.Event()
+    send = bench.link.send
+
+    def one(*arguments: Any, **options: Any) -> bool:
+        send(*arguments, **options)
+        seen.set()
+        return more.wait(TIMEOUT)
+
+    bench.link.send = one  # type: ignore[method-assign]
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert seen.wait(TIMEOUT)
+    bench.sender._discarding.set()  # the first step of discard()
+    more.set()
+    assert bench.sender.discard(TIMEOUT)
+    assert len(bench.link.sent) == 1
+    assert bench.reports.empty()
+
+
+def test_digests_are_collected_until_last_frame(bench: Bench) -> None:
+    def answer(first: int, pages: int, *, last: bool) -> tuple[Header, bytes]:
+        payload = first.to_bytes(8, "little") + bytes([first + 1]) * 16 * pages
+        return frames.seal(Header(Kind.DIGESTS, 7, 1, flags=int(last)), payload, bench.session.key), payload
+
+    bench.link.answers = [answer(0, 2, last=False), answer(2, 1, last=True)]
+    bench.sender.fetch_digests(bench.session, 4)
+    known = bench.known()
+    assert known[:] == b"\1" * 32 + b"\3" * 16 + bytes(16)
+
+
+def test_digests_take_memory_only_where_present(bench: Bench) -> None:
+    """Regression: zeroing the buffer blocked all threads of a slow host for seconds, and the supervisor killed the
+    engine.
+    """
+    payload = bytes(8) + b"\1" * 16
+    header = frames.seal(Header(Kind.DIGESTS, 7, 1, flags=1), payload, bench.session.key)
+    bench.link.answers = [(header, payload)]
+    before = resource_usage(os.getpid()).anonymous_kib
+    bench.sender.fetch_digests(bench.session, 1 << 24)
+    known = bench.known()
+    assert known[:17] == b"\1" * 16 + b"\0"
+    assert resource_usage(os.getpid()).anonymous_kib - before < len(known) / 1024 / 4
+
+
+def test_digests_beyond_guest_memory_are_ignored(bench: Bench) -> None:
+    payload = (4).to_bytes(8, "little") + bytes(16)
+    header = frames.seal(Header(Kind.DIGESTS, 7, 1, flags=1), payload, bench.session.key)
+    bench.link.answers = [(header, payload)]
+    bench.sender.fetch_digests(bench.session, 4)
+    assert bench.reports.get(timeout=TIMEOUT) == ReplicaDigests(None)
+
+
+def test_digests_are_skipped_when_out_of_memory(bench: Bench) -> None:
+    """A fatal error would end every new engine for as long as the secondary has an image."""
+    bench.sender.fetch_digests(bench.session, 1 << 50)
+    assert bench.reports.get(timeout=TIMEOUT) == ReplicaDigests(None)
+    assert bench.fatal.empty()
+
+
+def test_unexpected_error_on_sender_thread_is_fatal() -> None:
+    bench = Bench()
+    bench.link.send = lambda *_, **__: 1 / 0  # type: ignore[assignment,method-assign]
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), bench.frames())
+    assert isinstance(bench.fatal.get(timeout=TIMEOUT), ZeroDivisionError)
+    bench.sender.close()
+
+
+# -------------------------------------------------------------------- compression
+
+
+class FakeCompressor:
+    """A compressor that turns each frame of pages into 40 bytes, and records all calls."""
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+
+    def begin(self, *, final: bool) -> None:
+        self.calls.append("begin")
+
+    def compress(self, frame: Frame) -> bytes | None:
+        self.calls.append("compress")
+        return bytes(40) if frame.kind is Kind.PAGES else None
+
+    def sent(self, ns: int) -> None:
+        assert ns > 0
+        self.calls.append("sent")
+
+    def invalidate_cache(self) -> None:
+        self.calls.append("invalidate_cache")
+
+    def refused(self) -> None:
+        self.calls.append("refused")
+
+    def close(self) -> None:
+        self.calls.append("close")
+
+
+@pytest.fixture
+def compressor(bench: Bench) -> FakeCompressor:
+    bench.sender._compressor = fake = FakeCompressor()  # type: ignore[assignment]  # a fake
+    return fake
+
+
+def large(bench: Bench) -> list[Frame]:
+    payloads = [b"a" * 800, b"b" * 80]
+    return [
+        Frame(kind, memoryview(payload), bench.session.key.digest(payload))
+        for kind, payload in zip((Kind.PAGES, Kind.ZERO), payloads, strict=True)
+    ]
+
+
+def test_compressed_part_reports_original_size(bench: Bench, compressor: FakeCompressor) -> None:
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+    assert [(header.kind, len(payload)) for header, payload in bench.link.sent] == [
+        (Kind.COMPRESSED, 40),
+        (Kind.ZERO, 80),
+        (Kind.PART_END, 16),
+    ]
+    assert PartEnd.unpack(*bench.link.sent[-1]) == PartEnd(2, True, 880)
+    assert all(bench.session.key.digest(payload) == header.digest for header, payload in bench.link.sent)
+    assert (bench.staged, bench.nbytes) == (880 + 16, 120 + 16)
+    assert compressor.calls == ["begin", "compress", "compress", "sent"]
+
+
+@pytest.mark.parametrize(
+    ("ranges", "calls"),
+    [(((0, 0),), ["invalidate_cache"]), (EVERYTHING, ["invalidate_cache", "refused"])],
+    ids=["a frame", "all"],
+)
+def test_retransmission_is_uncompressed(
+    bench: Bench, compressor: FakeCompressor, ranges: tuple[tuple[int, int], ...], calls: list[str]
+) -> None:
+    """The primary no longer knows which pages the secondary has."""
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True, ranges=ranges), large(bench))
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+    assert bench.link.sent[0][0].kind is Kind.PAGES
+    assert compressor.calls == calls
+
+
+def test_discard_invalidates_cache(bench: Bench, compressor: FakeCompressor) -> None:
+    bench.link.flushed.clear()
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
+    assert bench.link.waiting.wait(TIMEOUT)
+    assert bench.sender.discard(TIMEOUT)
+    assert compressor.calls == ["begin", "compress", "compress", "invalidate_cache"]
+
+
+def test_failed_send_is_not_measured(bench: Bench, compressor: FakeCompressor, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "SEND_TIMEOUT", 0.0)
+    bench.link.flushed.clear()
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), large(bench))
+    assert isinstance(bench.reports.get(timeout=TIMEOUT), SendFailed)
+    assert compressor.calls == ["begin", "compress", "compress"]
+
+
+def test_digest_has_sixteen_bytes() -> None:
+    assert len(NO_DIGEST) == 16
