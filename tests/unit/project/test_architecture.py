@@ -101,7 +101,7 @@ def code(source: Path) -> str:
 
 def test_one_place_starts_the_interpreter() -> None:
     found = [path.name for part in parts() for path in sources(part) if STARTS_PYTHON.search(code(path))]
-    assert found == ["util/spawn.py"]
+    assert found == ["spawn.py"]
 
 
 def test_scripts_import_nothing_from_the_current_directory() -> None:
