@@ -137,7 +137,7 @@ class FakeHypervisor:
         fd = os.dup(memory_fd)
 
         class Domain:
-            waits = True
+            is_waiting = True
 
             def start(
                 self, context: bytes, devices: bytes, populated: bytes, *, paused: bool = False, term: int = 0

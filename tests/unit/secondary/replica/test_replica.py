@@ -350,7 +350,7 @@ class Built:
     """A hypervisor whose domains start when asked."""
 
     name = "fake"
-    waits = True  # a domain that is prepared
+    is_waiting = True  # a domain that is prepared
 
     def __init__(self) -> None:
         self.started: list[tuple[bytes, bytes, bytes, bool]] = []
