@@ -464,4 +464,4 @@ def test_check_protected_guest_exits_with_zero(site: Site) -> None:
     secondary = f"127.0.0.1:{site.rig.ports['control']}:{site.rig.ports['bulk']}"
     done = site.checkpointd("check", f"--domid={DOMID}", f"--secondary={secondary}")
     assert done.returncode == 0, done.stdout
-    assert f"protects it, with the secondary at {secondary}" in done.stdout
+    assert f"protects the guest, with the secondary at {secondary}" in done.stdout

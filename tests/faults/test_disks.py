@@ -110,8 +110,8 @@ def test_resync_onto_a_replaced_volume_restores_consistency(pair: Pair, store: G
 def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
     pair: Pair, store: Guest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scrub, "EVERY", 0.05)
-    monkeypatch.setattr(scrub, "LOOK_AGAIN", 0.5)
+    monkeypatch.setattr(scrub, "INTERVAL", 0.05)
+    monkeypatch.setattr(scrub, "RECHECK_DELAY", 0.5)
     monkeypatch.setattr(
         VolumeMonitor, "tick", lambda *_: None
     )  # corruption by the device does not change the modification time

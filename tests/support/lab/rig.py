@@ -215,8 +215,8 @@ class Rig(Closing):
         script = _KILL_DURING_PAUSE.format(domid=running.domid, pid=engine.pid)
         return float(self.a.ssh(f"{VENV}/bin/python -c {shlex.quote(script)}", timeout=CHECK_LIMIT).out)
 
-    def watcher(self, running: RunningGuest) -> int:
-        """Pid of the process that looks after the guest when its engine dies."""
+    def supervisor(self, running: RunningGuest) -> int:
+        """Return the PID of the guest's supervisor."""
         return int(self.a.ssh(_WATCHER.format(domid=running.domid)).out)
 
     def announce_guest_start(self, host: Machine) -> bytes:

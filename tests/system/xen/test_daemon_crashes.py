@@ -28,7 +28,7 @@ KILL_LIMIT = 900  # s from the start of both daemons to the kill; a minute on tw
 # Failpoints that must be passed first, so that the kill hits a regular epoch and not the initial sync. Once a second
 # epoch is sealed, xl on host b has applied one, so the paused domain exists.
 PAUSED, APPLIED = "primary.after-pause@4", "xl.after-seal@2"
-RESUMED = re.compile("withdrew the request to suspend|resumed the guest")  # as the watcher says it
+RESUMED = re.compile("withdrew the request to suspend|resumed the guest")  # logged by the supervisor
 ATTEMPTS = 3  # on a busy host the kill may miss the pause
 
 

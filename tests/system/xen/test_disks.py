@@ -117,7 +117,7 @@ def test_reboot_disk_hotplug_and_save_allow_protection_to_restart(rig: Rig) -> N
 
     rig.a.ssh(f"xl save {running.domid} /root/saved", timeout=EXIT_LIMIT)
     code, log = primary.wait(EXIT_LIMIT), primary.read_log()
-    assert "the guest has ended: moved" in log, log
+    assert "The guest has ended: moved" in log, log
     assert code == (1 if "did not confirm" in log else 0), log
     restored = time.monotonic()
     rig.a.ssh("xl restore /root/saved && rm /root/saved", timeout=EXIT_LIMIT)

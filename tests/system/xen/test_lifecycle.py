@@ -77,7 +77,7 @@ def check_exited_for_migration(primary: Daemon) -> None:
     too slow to confirm the invalidation.
     """
     code, log = primary.wait(EXIT_LIMIT), primary.read_log()
-    assert "the guest has ended: moved" in log, log
+    assert "The guest has ended: moved" in log, log
     assert code == (1 if "did not confirm" in log else 0), log
 
 

@@ -121,7 +121,7 @@ def test_output_stays_blocked_after_a_daemon_dies_until_its_restart(rig: Rig, wi
         rig.protected(running, primary)
         client.wait(3, after=time.monotonic())
 
-        rig.a.ssh(f"kill -KILL {rig.watcher(running)}")
+        rig.a.ssh(f"kill -KILL {rig.supervisor(running)}")
         client.wait(3, after=time.monotonic())
 
         secondary.kill()

@@ -93,7 +93,7 @@ def processes(rig: Rig, running: RunningGuest, primary: Daemon, secondary: Daemo
     }
     found = {
         "primary": Process(rig.a, primary.pid),
-        "its watcher": Process(rig.a, state["supervisor_pid"]),
+        "its supervisor": Process(rig.a, state["supervisor_pid"]),
         "secondary": Process(rig.b, secondary.pid),
         "its xl": Process(rig.b, xl),
         "xl's helper": Process(rig.b, helper),

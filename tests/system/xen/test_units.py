@@ -135,7 +135,7 @@ def test_documented_discard_lets_a_secondary_with_the_only_copy_restart(
     install(rig.b, "secondary", {"listen": rig.b.address, **SECONDARY_OPTIONS, "fence-command": "false"})
     started(rig.b, SECONDARY)
     rig.protected(running, rig.primary(running))
-    rig.a.ssh("pkill -KILL -f checkpointd")  # the watcher, too
+    rig.a.ssh("pkill -KILL -f checkpointd")  # the supervisor too
     wait_on(rig.b, f"journalctl -u {SECONDARY} --no-pager | grep -q 'not fenced'")
 
     section = MANUAL.read_text(encoding="utf-8").partition("### Discarding the standby's copy")[2]

@@ -86,9 +86,10 @@ class Guest:
         """Check that the guest's kernel runs, and that the next engine can suspend it. First waits for the supervisor
         to exit, because it resumes any late suspend that the dead engine may have requested.
         """
-        watcher = ["pgrep", "-f", f"xen.recovery.supervisor.*{run_dir}"]
+        supervisor = ["pgrep", "-f", f"xen.recovery.supervisor.*{run_dir}"]
         self.eventually(
-            lambda: subprocess.run(watcher, check=False, capture_output=True).returncode == 1, "end of the watcher"
+            lambda: subprocess.run(supervisor, check=False, capture_output=True).returncode == 1,
+            "the exit of the supervisor",
         )
         assert not self.suspended
         assert self.device_model_runs
@@ -128,7 +129,7 @@ def start(guest: Guest, run_dir: Path, step: str) -> subprocess.Popen[bytes]:
     return process
 
 
-def watcher_of(run_dir: Path, domid: int) -> int:
+def supervisor_of(run_dir: Path, domid: int) -> int:
     state = states.load(run_dir, domid)
     assert state is not None
     assert state.supervisor_pid is not None
@@ -165,7 +166,7 @@ def test_ballooning_works_after_the_engine_is_killed(guest: Guest, tmp_path: Pat
 
 def test_recover_after_engine_and_supervisor_are_killed_resumes_the_guest(guest: Guest, tmp_path: Path) -> None:
     process = start(guest, tmp_path, "suspended")
-    os.kill(watcher_of(tmp_path, guest.domid), signal.SIGKILL)
+    os.kill(supervisor_of(tmp_path, guest.domid), signal.SIGKILL)
     process.kill()  # before it restarts the supervisor, which takes a second
     process.wait(LIMIT)
     replaced = states.load(tmp_path, guest.domid) is None
