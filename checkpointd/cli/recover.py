@@ -69,6 +69,6 @@ def run(args: argparse.Namespace) -> int:
         ops = XenDomainOps(untested=args.unsafe_untested_xen or not args.force)
         done = recover(args.run_dir, domid, ops, force=args.force)
         with engine_state.DomainLock(args.run_dir, domid):
-            output = unplug.describe(unplug.unplug_if_allowed(args.run_dir, domid, ops), args.uuid or str(domid))
+            output = unplug.describe(unplug.unplug_if_allowed(args.run_dir, domid, ops), arguments.guest_of(args))
         print(f"Domain {domid}: {', '.join(done) or 'nothing to recover'}.", *filter(None, [output]))
     return 0

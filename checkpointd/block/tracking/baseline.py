@@ -1,4 +1,4 @@
-"""Determines in which regions two volumes can differ, from the baseline that each host has of its own. Pure.
+"""Determines in which regions two volumes can differ, from their baselines. Pure.
 
 A *sync point* is the content of a guest's disk at one epoch of one session. The secondary gives each session a random
 identifier, because terms and epoch numbers repeat after a state directory is lost or a guest is cloned. A *baseline*

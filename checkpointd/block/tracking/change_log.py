@@ -12,17 +12,15 @@ yields no baseline, and is never an error.
 
 from __future__ import annotations
 
-import base64
 import fcntl
 import heapq
-import json
 import logging
 import os
 import zlib
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from checkpointd.block.statx import file_id
 from checkpointd.block.superblock import journal_of
@@ -32,7 +30,7 @@ from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoin
 from checkpointd.block.tracking.era_map import EraMapFormat
 from checkpointd.block.tracking.evidence import SAMPLE_BYTES, Sample, Stamp
 from checkpointd.block.volume import identity
-from checkpointd.util import atomic
+from checkpointd.util import atomic, codec
 from checkpointd.util.proc import machine_boot
 
 if TYPE_CHECKING:
@@ -44,7 +42,10 @@ FINGERPRINT_REGIONS: Final = 8  # most recently written regions in a fingerprint
 SAMPLES_MAX: Final = 16  # regions with a sample; enough that some are outside the guest's working set
 SESSIONS_MAX: Final = 8  # ranges of sync points in a record; a session that stays up for one era replaces them all
 
+_COMPRESSED: Final = codec.EncodedAs(bytes, bitmaps.compress, bitmaps.decompress)
 
+
+@codec.serializable
 @dataclass(frozen=True, slots=True)
 class ChangeRecord:
     """The content of a `.changes` file."""
@@ -54,7 +55,9 @@ class ChangeRecord:
     stamp: Stamp
     closed: bool = False  # set by a clean stop: no tracked write has followed `stamp`
     points: tuple[SyncPoints, ...] = ()
-    dirty: bytes = b""  # bitmap; regions beyond its end are dirty, such as those by which the volume has grown
+    dirty: Annotated[bytes, _COMPRESSED] = (
+        b""  # bitmap; regions beyond its end are dirty, as after the volume has grown
+    )
     map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
     map_format: EraMapFormat = EraMapFormat.FLAT
     era: int = 1  # the first era of the map that counts as dirty
@@ -219,18 +222,10 @@ class ChangeLog:
             return None
         if crc != b"%08x" % zlib.crc32(body):
             raise ValueError("the record has a wrong checksum")
-        fields = json.loads(body)
-        if fields.pop("file") != this_file:
+        stored_in, record = codec.loads(tuple[str, ChangeRecord], body)
+        if stored_in != this_file:
             raise ValueError("the record was copied, or restored from a backup")
-        fields.update(
-            stamp=Stamp(*fields["stamp"]),
-            points=tuple(SyncPoints(*each) for each in fields["points"]),
-            dirty=bitmaps.decompress(base64.b64decode(fields["dirty"])),
-            map_format=EraMapFormat(fields["map_format"]),
-            samples=tuple(Sample(*each) for each in fields["samples"]),
-            fingerprint=tuple(Sample(*each) for each in fields["fingerprint"]),
-        )
-        return ChangeRecord(**fields)
+        return record
 
     def dirty_regions(self, record: ChangeRecord) -> bytes:
         """Return the bitmap of a record together with its era map, which is not in use. Raises ValueError."""
@@ -275,10 +270,9 @@ class ChangeLog:
         """Replace the record atomically, and delete the era maps of earlier runs. The record names its own file, so
         that a copy from a backup is recognized.
         """
-        fields = {**asdict(record), "dirty": base64.b64encode(bitmaps.compress(record.dirty)).decode()}
 
         def content(fd: int) -> bytes:
-            body = json.dumps({**fields, "file": file_id(fd)}).encode()
+            body = codec.dumps((file_id(fd), record))
             return b"%s\n%08x" % (body, zlib.crc32(body))
 
         atomic.put(self._directory, self._path.name, content)

@@ -217,7 +217,7 @@ class Rig(Closing):
 
     def supervisor(self, running: RunningGuest) -> int:
         """Return the PID of the guest's supervisor."""
-        return int(self.a.ssh(_WATCHER.format(domid=running.domid)).out)
+        return int(self.a.ssh(_SUPERVISOR_PID.format(domid=running.domid)).out)
 
     def announce_guest_start(self, host: Machine) -> bytes:
         """Make the host send a frame to the bridge `guests` once its only guest runs. Return the frame's payload."""
@@ -284,7 +284,9 @@ _ASK = (
     "import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(60);"
     f"s.connect(('{ADDRESS}', {ECHO_PORT})); s.send(b'hello'); print(s.recv(2000).decode())"
 )
-_WATCHER = 'python3 -c \'import json; print(json.load(open("/run/checkpointd/xen/{domid}.json"))["supervisor_pid"])\''
+_SUPERVISOR_PID = (
+    'python3 -c \'import json; print(json.load(open("/run/checkpointd/xen/{domid}.json"))["supervisor_pid"])\''
+)
 # The first watch event is the registration itself. The second is the suspend request, or the guest clearing it. The
 # supervisor removes the engine's state file once the guest runs and no late suspend can follow.
 _KILL_DURING_PAUSE = """

@@ -25,7 +25,7 @@ KERNEL = "linux.uml"  # of the package user-mode-linux
 MODULES = Path("/usr/lib/uml/modules")
 INIT = Path(__file__).with_name("uml_init.sh")
 MEMORY = 384  # MiB; Python's tests and some disks of 64 MiB on tmpfs
-LIMIT = 300.0  # s for one command; most take some seconds
+LIMIT = 600.0  # s for one command; test_disks.py takes four minutes on a busy machine
 
 
 class Result(NamedTuple):

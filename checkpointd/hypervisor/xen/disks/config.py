@@ -87,7 +87,7 @@ def find_replica_volumes(config: str, remote: Mapping[str, VolumeInfo], root: Pa
     for disk, volume in remote.items():
         try:
             _require_compatible(disk, volume, paths.get(disk), root)
-        except (HypervisorError, VolumeSizeError) as error:
+        except HypervisorError as error:
             errors.append(error)
     if errors:
         kind = VolumeSizeError if all(isinstance(error, VolumeSizeError) for error in errors) else HypervisorError

@@ -14,7 +14,7 @@ The engine starts the supervisor before it touches the guest, and writes JSON li
 message if the secondary has not answered that. If the pipe closes without "exit", the engine has died.
 
 The supervisor writes READY to its standard output once it has loaded, connected and locked into memory all that it
-needs, because the engine may die from a lack of memory.
+needs, because the engine may be killed when memory runs out.
 """
 
 from __future__ import annotations

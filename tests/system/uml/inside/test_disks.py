@@ -60,7 +60,7 @@ class Guest:
         # A device below the guest's, which can be made to fail.
         self.below = f"/dev/dm-{dm.create_linear('volume', self.loop)[1]}"
         self.disk = f"/dev/dm-{dm.create_linear(DEVICE, self.below)[1]}"
-        self.shadow = ShadowDisk(directory / "standby", SIZE)
+        self.shadow = ShadowDisk(directory / "secondary", SIZE)
         self.has = 0  # the last epoch that is complete in the shadow
         self.problems: list[Problem] = []
         self.disks = self.attach()
@@ -111,11 +111,11 @@ class Guest:
                 writer.kill()
 
     def epoch(self) -> int:
-        """Ship an epoch to the shadow, and return how many bytes it had."""
+        """Send an epoch to the shadow, and return how many bytes it had."""
         while True:
             closed = self.disks.write_log.close_epoch()
             try:
-                shipped = self.shadow.take(self.disks.write_log, closed)
+                sent = self.shadow.take(self.disks.write_log, closed)
                 break
             except WriteLogOverflowError:
                 raise
@@ -123,20 +123,20 @@ class Guest:
                 time.sleep(POLL_INTERVAL)
         if not self.disks.write_log.copy_left:
             self.has = closed
-        return shipped
+        return sent
 
     def copy(self, every: float = 0.0) -> int:
         """Start a session: resync the shadow, and return how many bytes were sent. `every`: seconds between parts."""
         self.disks.write_log.start()
         self.disks.watch()
         self.disks.copy(0, self.disks.write_log.written_after(0, self.has))
-        shipped = 0
+        sent = 0
         deadline = time.monotonic() + 60
         while self.disks.write_log.copy_left:
             time.sleep(every)
-            shipped += self.epoch()
+            sent += self.epoch()
             assert time.monotonic() < deadline
-        return shipped + self.epoch()
+        return sent + self.epoch()
 
     def copy_what_differs(self) -> int:
         """Start a session with a shadow of unknown content. Returns how many bytes were sent."""
@@ -144,15 +144,15 @@ class Guest:
         copy = DiskResync(self.disks, comparison, lambda _: None)
         self.disks.write_log.start()
         copy.start(0)
-        shipped = 0
+        sent = 0
         deadline = time.monotonic() + 60
         while copy.left:
             comparison.answer([self.shadow.path.read_bytes()])
             comparison.read_some()
             copy.advance()
-            shipped += self.epoch()
+            sent += self.epoch()
             assert time.monotonic() < deadline
-        return shipped + self.epoch()
+        return sent + self.epoch()
 
     def require_equal(self) -> None:
         """Compare the shadow with the volume, which must be idle."""
@@ -184,7 +184,7 @@ short_dead_timeout = pytest.mark.parametrize("guest", [3], indirect=True)
 def test_disk_under_load_is_synced_and_then_replicated(guest: Guest) -> None:
     with guest.writing():
         assert guest.copy() >= SIZE
-        until(lambda: (dm.read(DEVICE) or dm.Table(0, "", "")).params.startswith("core"), "the kernel copies no more")
+        until(lambda: (dm.read(DEVICE) or dm.Table(0, "", "")).params.startswith("core"), "the end of the copy")
         for _ in range(5):
             time.sleep(0.1)
             assert guest.epoch() > 0
@@ -242,7 +242,7 @@ def test_repeated_table_swaps_cause_no_io_error(guest: Guest) -> None:
 
 def test_volume_error_reaches_guest_and_ends_protection(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     guest.copy()
-    until(lambda: dm.mirror(DEVICE) and not guest.disks.write_log.copy_left, "the disk is followed")
+    until(lambda: dm.mirror(DEVICE) and not guest.disks.write_log.copy_left, "the end of the copy")
     monkeypatch.setattr(module, "POLL_INTERVAL", 3600.0)  # the kernel signals the error
     time.sleep(2 * POLL_INTERVAL)
     with guest.writing(fails=True) as writer:
@@ -274,6 +274,7 @@ def test_supervisor_and_server_killed_lose_no_write(guest: Guest) -> None:
         guest.require_equal()
 
 
+@short_dead_timeout
 def test_server_that_cannot_restart_is_detached_and_disk_is_resynced(guest: Guest) -> None:
     guest.copy()
     with guest.writing():
@@ -287,6 +288,7 @@ def test_server_that_cannot_restart_is_detached_and_disk_is_resynced(guest: Gues
     guest.require_equal()
 
 
+@short_dead_timeout
 def test_server_that_cannot_restart_without_engine_is_detached_by_supervisor(guest: Guest) -> None:
     guest.copy()
     guest.stop_engine()

@@ -84,11 +84,14 @@ class Host:
 
     @contextmanager
     def protected(self, volume: Path) -> Iterator[MirroredDisks]:
-        """Attach as an engine does, and check that a first copy reproduces the guest's disk."""
+        """Attach as an engine does, and check that an initial sync reproduces the guest's disk."""
         size = disk_config.measure_all(config(volume))["xvda"].size
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": size})
         with closing(MirroredDisks(info, self.run_dir, print, self.primary.attach().restart)) as disks:
-            shadow, comparison = ShadowDisk(self.folder / "standby", size), FakeComparison(disks, DigestKey(bytes(32)))
+            shadow, comparison = (
+                ShadowDisk(self.folder / "secondary", size),
+                FakeComparison(disks, DigestKey(bytes(32))),
+            )
             copy = DiskResync(disks, comparison, lambda _: None)
             disks.write_log.start()
             copy.start(0)
@@ -101,7 +104,7 @@ class Host:
                 shadow.take(disks.write_log, disks.write_log.close_epoch())
                 return not left
 
-            until(copied, "the first copy")
+            until(copied, "the initial sync")
             assert shadow.path.read_bytes() == b"".join(disks.read(0, region) for region in range(size // MIB))
             yield disks
 

@@ -312,7 +312,7 @@ def test_journal_of_other_format_needs_resync(
         store.admit([write()])
         store.commit(EpochId(1, number))
         store.sync()
-    monkeypatch.setattr(superblock, "_MARK", b"checkpointd volumes 0")
+    monkeypatch.setattr(superblock, "_MAGIC", b"checkpointd volumes 0")
     monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
     store = reopened(files)
     assert store.state is DiskState.UNKNOWN
