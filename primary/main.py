@@ -315,7 +315,7 @@ def _run_engine(
     try:
         return engine.run()
     except Exception as error:
-        history.add(StateChange("primary", info.name, info.uuid, engine.status()["state"], "failed", str(error)))
+        history.add(StateChange("primary", info.name, info.uuid, engine.status().state, "failed", str(error)))
         raise
 
 

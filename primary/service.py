@@ -10,11 +10,12 @@ import logging
 import queue
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.status import PrimaryStatus, unsafe_settings
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.capacity import mapping_limit
@@ -29,7 +30,7 @@ from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
 from checkpointd.primary.peer import SecondaryPeer, SessionMessage
 from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
-from checkpointd.primary.stats import PrimaryStats, about
+from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.triggers import TriggerThread
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
@@ -199,34 +200,37 @@ class PrimaryService:
         self._events.put(e.PeerFenced(self._term + OVERRIDE_TERM_STEP, last_contact_ns))
         return age_ns if last_contact_ns else 0
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> PrimaryStatus:
         """Return the state and the statistics of protection. Thread-safe."""
-        machine, echo, reason = self._machine, self._peer.heartbeat_ack, self._machine.reason
+        machine, echo, options, info = self._machine, self._peer.heartbeat_ack, self._options, self._domain.info
         state, since = self._state_and_start()
-        return {
-            **about(self._options, self._domain),
-            "state": str(state),
-            "since": since,
-            "reason": reason.message if reason else "",
-            "reason_code": reason and reason.code,
-            "not_ready": str(self._readiness(state, since) or ""),
-            "peer": self._options.secondary.host,
-            "term": self._term,
-            "epoch": machine.epoch,
-            "acked_epoch": machine.acked_epoch,
-            "in_flight": machine.in_flight,
-            "interval_ns": machine.scheduler.interval.ns,
-            "early_epochs": dict(machine.scheduler.early),
-            **self._stats.status(),
-            "sent_bytes": self._sender.sent_bytes,
-            "staged_bytes": self._sender.staged_bytes,
-            "output_buffering": machine.output.buffering,
-            "confirmable": machine.awaits_peer,
-            "on_peer_loss": self._options.on_peer_loss,
-            "standby_fence": (self._options.peer_fence_command or (None,))[0],
-            "secondary": str(self._options.secondary),
-            "secondary_volumes": dict(zip(self._domain.info.disks, echo.capacities if echo else (), strict=False)),
-        }
+        status = PrimaryStatus(
+            uuid=info.uuid,
+            domain=info.name,
+            domid=info.domid,
+            hypervisor=info.hypervisor,
+            unsafe=(*unsafe_settings(options.unsafe), *self._domain.unsafe),
+            state=str(state),
+            since=since,
+            reason=machine.reason,
+            not_ready=self._readiness(state, since),
+            peer=options.secondary.host,
+            term=self._term,
+            epoch=machine.epoch,
+            acked_epoch=machine.acked_epoch,
+            in_flight=machine.in_flight,
+            interval_ns=machine.scheduler.interval.ns,
+            early_epochs={str(trigger): count for trigger, count in dict(machine.scheduler.early).items()},
+            sent_bytes=self._sender.sent_bytes,
+            staged_bytes=self._sender.staged_bytes,
+            output_buffering=machine.output.buffering,
+            confirmable=machine.awaits_peer,
+            on_peer_loss=options.on_peer_loss,
+            peer_fence_command=options.peer_fence_command[0] if options.peer_fence_command else None,
+            secondary=str(options.secondary),
+            secondary_volumes=dict(zip(info.disks, echo.capacities if echo else (), strict=False)),
+        )
+        return self._stats.add_to(status)
 
     def not_ready(self) -> list[str]:
         """Return why the guest is not protected, or why its output is blocked. Empty if there is no problem."""
@@ -353,8 +357,8 @@ class PrimaryService:
         since = time.time()
         self._entered = (state, since)
         if self.on_state:
-            text = reason.message if reason else ""
-            self.on_state(StateChange("primary", info.name, info.uuid, before, state, text, since))
+            text, code = (reason.message, reason.code) if reason else ("", None)
+            self.on_state(StateChange("primary", info.name, info.uuid, before, state, text, since, code=code))
         if state is PrimaryState.PROTECTED:
             self._memory.known = None
 

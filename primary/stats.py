@@ -5,15 +5,15 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
+from checkpointd.daemon.status import PrimaryDiskStatus
 from checkpointd.daemon.units import format_size
-from checkpointd.util import failpoints
 
 if TYPE_CHECKING:
-    from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.hypervisor.base import Domain
+    from checkpointd.daemon.status import PrimaryStatus, ScrubStatus
     from checkpointd.native import CaptureResult, MappingStats
     from checkpointd.net.base import OutputStats
 
@@ -22,40 +22,6 @@ log = logging.getLogger(__name__)
 PAUSES_KEPT = 1000  # samples for the quantiles in `status`: 100 s at an interval of 100 ms
 # The resync speed is averaged over one to two such windows. It varies with other traffic and with --resync-rate.
 SPEED_WINDOW_NS = 10_000_000_000
-
-
-def about(options: PrimaryOptions, domain: Domain) -> dict[str, Any]:
-    """Return the fields of `status` that identify the guest."""
-    info = domain.info
-    return {
-        "role": "primary",
-        "uuid": info.uuid,
-        "domid": info.domid,
-        "domain": info.name,
-        "hypervisor": info.hypervisor,
-        "unsafe": [
-            *options.unsafe,
-            *map(str, domain.unsafe),
-            *(f"faults armed: {rule.point}" for rule in failpoints.armed()),
-        ],
-    }
-
-
-class Pauses:
-    """The durations of the most recent pauses."""
-
-    def __init__(self) -> None:
-        self._kept: deque[int] = deque(maxlen=PAUSES_KEPT)
-
-    def add(self, pause_ns: int) -> None:
-        self._kept.append(pause_ns)
-
-    def status(self) -> dict[str, int | None]:
-        pauses = sorted(self._kept)
-        return {
-            "pause_p50_ns": pauses[len(pauses) // 2] if pauses else None,
-            "pause_p99_ns": pauses[len(pauses) * 99 // 100] if pauses else None,
-        }
 
 
 class OutputDelay:
@@ -103,7 +69,7 @@ class ResyncProgress:
         # (bytes left, time) at the start of the previous window and of the current one
         self._marks = ((0, 0), (0, 0))
         self.sent = 0  # bytes of disk records staged since the engine started
-        self.scrubbed: dict[str, int] | None = None  # the scrub's counters
+        self.scrubbed: ScrubStatus | None = None
 
     def seen(self, left: int, now: int) -> None:
         """Record that the resync has `left` bytes left."""
@@ -113,20 +79,20 @@ class ResyncProgress:
             self._marks = (self._marks[1], (left, now))
         self._left = left
 
-    def status(self, now: int) -> dict[str, Any] | None:
+    def status(self, now: int) -> PrimaryDiskStatus | None:
         if not self._bytes:
             return None
         (before, since), left = self._marks[0], self._left
         speed = (before - left) / max(now - since, 1)  # bytes/ns
-        return {
-            "bytes": self._bytes,
-            "to_copy_bytes": left,
-            "copied_per_s": round(speed * 1e9) if left else None,
-            "copy_rate": self._rate,
-            "to_copy_ns": round(left / speed) if left and speed else None,
-            "sent_bytes": self.sent,
-            "scrub": self.scrubbed,
-        }
+        return PrimaryDiskStatus(
+            bytes=self._bytes,
+            out_of_sync_bytes=left,
+            resync_bytes_per_s=round(speed * 1e9) if left else None,
+            resync_rate=self._rate,
+            resync_eta_ns=round(left / speed) if left and speed else None,
+            sent_bytes=self.sent,
+            scrub=self.scrubbed,
+        )
 
 
 class PrimaryStats:
@@ -140,7 +106,7 @@ class PrimaryStats:
         self._disks = ResyncProgress(disk_bytes, copy_rate)
         self._delay = OutputDelay(time.monotonic_ns())
         metrics.follow_waiting(self.output_waiting)
-        self._pauses = Pauses()
+        self._pauses: deque[int] = deque(maxlen=PAUSES_KEPT)  # durations (ns)
         self.copied = 0  # pages of the full sync that were sent or skipped
         self.committed: int | None = None  # the secondary's last committed epoch
         self._staged_at: dict[int, int] = {}  # when each epoch was staged (ns), until its ack
@@ -156,32 +122,30 @@ class PrimaryStats:
         """Return an upper bound on the age of the oldest buffered packet, in ns."""
         return self._delay.waiting(time.monotonic_ns())
 
-    def status(self) -> dict[str, Any]:
-        of = self._acked_of
-        return {
-            "committed_epoch": self.committed,
-            "epoch_age_ns": None if of is None else time.monotonic_ns() - of,
-            "output_waiting_ns": self.output_waiting(),
-            **self._pauses.status(),
-            "dirty_pages": self._dirty,
-            "copied_pages": self.copied,
-            "ram_pages": self._ram_pages,
-            "disks": self._disks.status(time.monotonic_ns()),
-            **self._held(),
-            "mapped_bytes": self._mapped_bytes,
-        }
-
-    def _held(self) -> dict[str, Any]:
-        held, at = self._output, self._dropped_at
-        return {
-            "output_buffered_packets": held and held.buffered_packets,
-            "output_buffered_bytes": held and held.buffered_bytes,
-            "output_limit_bytes": held and held.limit_bytes,
-            "output_repairs": held.repairs if held else 0,
-            "output_dropped": sum(self._dropped.values()),
-            "output_dropped_of": dict(self._dropped),
-            "output_dropped_age_ns": None if at is None else time.monotonic_ns() - at,
-        }
+    def add_to(self, status: PrimaryStatus) -> PrimaryStatus:
+        """Return `status` with these statistics filled in."""
+        acked_of, dropped_at, output = self._acked_of, self._dropped_at, self._output
+        now, pauses = time.monotonic_ns(), sorted(self._pauses)
+        return replace(
+            status,
+            committed_epoch=self.committed,
+            epoch_age_ns=None if acked_of is None else now - acked_of,
+            pause_p50_ns=pauses[len(pauses) // 2] if pauses else None,
+            pause_p99_ns=pauses[len(pauses) * 99 // 100] if pauses else None,
+            dirty_pages=self._dirty,
+            copied_pages=self.copied,
+            ram_pages=self._ram_pages,
+            mapped_bytes=self._mapped_bytes,
+            disks=self._disks.status(now),
+            output_waiting_ns=self.output_waiting(),
+            output_buffered_packets=output.buffered_packets if output else None,
+            output_buffered_bytes=output.buffered_bytes if output else None,
+            output_limit_bytes=output.limit_bytes if output else None,
+            output_repairs=output.repairs if output else 0,
+            output_dropped=sum(self._dropped.values()),
+            output_dropped_by_interface=dict(self._dropped),
+            output_dropped_age_ns=None if dropped_at is None else now - dropped_at,
+        )
 
     # ------------------------------------------------------------ per epoch
 
@@ -190,7 +154,7 @@ class PrimaryStats:
         self._metrics.paused(outcome)
         self._dirty = outcome.dirty
         if outcome.pause_ns:
-            self._pauses.add(outcome.pause_ns)
+            self._pauses.append(outcome.pause_ns)
 
     def staged(self, epoch: int) -> None:
         self._staged_at[epoch] = time.monotonic_ns()
@@ -245,7 +209,7 @@ class PrimaryStats:
         """Record the disk bytes of a part."""
         self._disks.sent += nbytes
 
-    def scrubbed(self, found: dict[str, int]) -> None:
+    def scrubbed(self, found: ScrubStatus) -> None:
         """Record the result of Scrub.status()."""
         self._disks.scrubbed = found
         self._metrics.scrubbed(found)

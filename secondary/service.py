@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import history
 from checkpointd.daemon.crash_report import CrashReport
+from checkpointd.daemon.status import SecondaryStatus, unsafe_settings
 from checkpointd.ha import arbiter
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Lineage
@@ -31,7 +32,6 @@ from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.worker import ReplicaWorker
-from checkpointd.util import failpoints
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError, StateError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
@@ -184,22 +184,21 @@ class SecondaryService:
 
     # ------------------------------------------------------------ commands, from other threads
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> SecondaryStatus:
         """Return a snapshot of the daemon and all its guests."""
-        armed = (f"faults armed: {rule.point}" for rule in failpoints.armed())
-        return {
-            "role": "secondary",
-            "domains": [driver.status() for driver in list(self._drivers.values())],
-            "epoch_memory_used": self._budget.used,
-            "receive_buffer": self._budget.limit,
-            "dropped": dict(self._dropped),
-            "stopping": self._stopping,
-            "unsafe": [*self._options.unsafe, *armed],
-        }
+        return SecondaryStatus(
+            domains=tuple(driver.status() for driver in list(self._drivers.values())),
+            unsafe=unsafe_settings(self._options.unsafe),
+            receive_buffer=self._budget.limit,
+            receive_buffer_used=self._budget.used,
+            dropped=dict(self._dropped),
+            stopping=self._stopping,
+        )
 
     def not_ready(self) -> list[str]:
         """List the guests that should be protected but could not fail over now, with the reasons."""
-        return [f"{each.label}: {why}" for each in list(self._drivers.values()) if (why := each.not_ready_text())]
+        drivers = list(self._drivers.values())
+        return [f"{each.label}: {each.state}: {problem}" for each in drivers if (problem := each.not_ready())]
 
     def failover(self, guest: str) -> None:
         """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises

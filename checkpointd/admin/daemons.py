@@ -1,187 +1,247 @@
-"""Asks the daemons of this machine for their status, for the commands that show it or give orders."""
+"""Queries the daemons on this host, and combines their replies with the host's records into one status.
+
+The comment on each field of the status classes is its description in the reference manual.
+"""
 
 from __future__ import annotations
 
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.status import PROTECTED_STATES, GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import arbiter
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.util.errors import CheckpointdError, DaemonError, UsageError
+from checkpointd.util import codec, selector
+from checkpointd.util.codec import serializable
+from checkpointd.util.errors import CheckpointdError, DaemonError, NoSuchDomainError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
-    Guest = dict[str, Any]
-    # The fields of its roster.Entry, and "trouble": why it does not answer, or None; "unsafe": its options that accept
-    # a danger; "domains": its guests.
-    Daemon = dict[str, Any]
+SCHEMA: Final = 3  # of `status --json`; increases when a field is removed or changes its meaning
+PARALLEL_QUERIES: Final = 8  # so that a daemon that hangs does not delay the others
 
-PARALLEL_QUERIES = 8  # an answer takes milliseconds, and a daemon that hangs must not hide the others
-
-# States of a guest whose protection is over, or has not begun.
-OVER = ("waiting", "invalidated", "ended", "stopped")
+StatusT = TypeVar("StatusT", PrimaryStatus, ReplicaStatus)
+# Encodes each guest with all fields of its subclass.
+GuestStatuses = Annotated[tuple[GuestStatus, ...], codec.EncodedAs(Any, tuple, tuple)]
 
 
-def gather(run_dir: Path) -> list[Daemon]:
-    """Ask all daemons that are listed in `run_dir` for their status. Raises DaemonError if the list cannot be read."""
-    with ThreadPoolExecutor(PARALLEL_QUERIES) as pool:
-        return list(pool.map(_ask, registry.running(run_dir)))
+@serializable
+@dataclass(frozen=True, slots=True)
+class DaemonStatus(registry.DaemonEntry):
+    """A daemon."""
+
+    error: Problem | None = None  # why the daemon did not report its status
+    unsafe: tuple[Problem, ...] = ()  # the options and conditions that make it unsafe
+    domains: GuestStatuses = ()  # its guests: one for a primary, any number for a secondary
 
 
-def serving(run_dir: Path, role: str, guest: str) -> tuple[Daemon, Guest] | None:
-    """Return the daemon of this role that has a guest, by name or UUID, and the guest's status; None: there is none.
-    Raises DaemonError if such a daemon does not respond, and UsageError if the name is ambiguous.
+@serializable
+@dataclass(frozen=True, slots=True)
+class UnservedGuest:
+    """An entry of `blocked_guests` or `locked_guests`."""
+
+    uuid: str  # stable across reboots and failovers
+    domain: str  # the guest's name
+    domid: int | None  # its domain ID, if it is running
+    problem: Problem  # what is wrong, and what to do
+
+    @property
+    def name(self) -> str:
+        return self.domain or self.uuid
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class HostStatus:
+    """The top-level object."""
+
+    schema: int = SCHEMA  # the version of this format
+    daemons: tuple[DaemonStatus, ...] = ()  # the daemons running on this host
+    blocked_guests: tuple[UnservedGuest, ...] = ()  # guests whose primary has exited and left their output blocked
+    locked_guests: tuple[UnservedGuest, ...] = ()  # guests that have a split brain, or must not boot on this host
+
+    @property
+    def empty(self) -> bool:
+        return not (self.daemons or self.blocked_guests or self.locked_guests)
+
+    @property
+    def healthy(self) -> bool:
+        """Whether a daemon runs, all respond, and no guest has a problem, blocked output or a split brain."""
+        return (
+            bool(self.daemons)
+            and not any(daemon.error for daemon in self.daemons)
+            and not any(guest.not_ready or self.needs_primary(guest) for guest in guests_of(self.daemons))
+            and not self.blocked_guests
+            and not any(guest.problem.code == arbiter.RefusalCode.SPLIT_BRAIN for guest in self.locked_guests)
+        )
+
+    def needs_primary(self, guest: GuestStatus) -> bool:
+        """Return whether the guest has failed over to this host and has no primary yet."""
+        return guest.state == "active" and guest.uuid not in _with_primary(self.daemons)
+
+
+def host_status(run_dir: Path, state_dir: Path, guests: Sequence[str] = ()) -> HostStatus:
+    """Return the status of this host, limited to `guests` (names, domain IDs or UUIDs) if any are given.
+
+    Raises DaemonError if the daemons cannot be listed.
     """
-    daemons = [daemon for daemon in gather(run_dir) if daemon["role"] == role]
-    found = [(daemon, domain) for daemon in daemons for domain in daemon["domains"] if is_called(domain, [guest])]
-    if len(found) > 1:
-        raise UsageError(f"{len(found)} guests are called {guest}, so nothing is changed. Name it by its UUID")
-    for daemon in daemons:
-        if daemon["trouble"] and not found:
-            raise DaemonError(f"{daemon['trouble']}. Nothing is changed: retry")
-    return found[0] if found else None
+    daemons = query_all(run_dir)
+    blocked, locked = blocked_guests(run_dir, daemons), _locked_guests(state_dir, daemons)
+    return HostStatus(
+        daemons=only(guests, daemons),
+        blocked_guests=tuple(guest for guest in blocked if _is_selected(guest, guests)),
+        locked_guests=tuple(guest for guest in locked if _is_selected(guest, guests)),
+    )
 
 
-def entry_of(daemon: Daemon) -> registry.DaemonEntry:
-    """Return the entry in the run directory from which gather() has described a daemon."""
-    return registry.DaemonEntry(**{name: daemon[name] for name in registry.DaemonEntry.__slots__})
-
-
-def order(daemon: Daemon, command: str, **arguments: Any) -> Any:
-    """Send a command to a daemon that gather() has found, and return its reply. Raises what orders.send_command()
-    raises.
+def explain_empty(run_dir: Path, guests: Sequence[str]) -> None:
+    """Raise an error if an empty status would mislead: daemons run with another run directory (DaemonError), or none
+    of `guests` is known (NoSuchDomainError).
     """
-    return send_command(entry_of(daemon), command, **arguments)
-
-
-def refuse_if_elsewhere(run_dir: Path) -> None:
-    """Raise DaemonError if daemons run on this machine. Call this only if `run_dir` lists none: then they have another
-    run directory.
-    """
-    if others := registry.elsewhere():
-        there = "; ".join(f"{other.role} (pid {other.pid}, user {other.user})" for other in others)
+    if not registry.running(run_dir) and (others := registry.elsewhere()):
+        found = ", ".join(f"{other.role} (pid {other.pid}, user {other.user})" for other in others)
         raise DaemonError(
-            f"no daemon has its name in {run_dir}, and others run: {there}. Ask them as their user, or as root, and "
-            "with their --run-dir; or again, if they have just been started"
+            f"No daemon is registered in {run_dir}, but these are running: {found}. Run this command as their user or "
+            "as root, with their --run-dir. If they have just started, retry."
+        )
+    if guests:
+        raise NoSuchDomainError(
+            f"No daemon on this host has the guest {' or '.join(guests)}. See `checkpointd status`."
         )
 
 
-def _ask(entry: registry.DaemonEntry) -> Daemon:
-    daemon: Daemon = {**asdict(entry), "trouble": None, "unsafe": [], "domains": []}
+# -------------------------------------------------------------------- daemons
+
+
+def query_all(run_dir: Path) -> tuple[DaemonStatus, ...]:
+    """Query every daemon that is registered in `run_dir`. Raises DaemonError if they cannot be listed."""
+    with ThreadPoolExecutor(PARALLEL_QUERIES) as pool:
+        return tuple(pool.map(query, registry.running(run_dir)))
+
+
+def query(entry: registry.DaemonEntry) -> DaemonStatus:
+    """Query one daemon. A failure is returned in `error`."""
+    daemon = DaemonStatus(**asdict(entry))
     try:
-        said = send_command(entry, "status")
-        daemon["unsafe"] = [str(text) for text in said.pop("unsafe", [])]
-        # A primary speaks of its one guest, a secondary of each of its own.
-        daemon["domains"] = [dict(domain) for domain in said.pop("domains", [said])]
+        reply = send_command(entry, "status")
+        if entry.role == "primary":
+            primary = codec.decode(PrimaryStatus, reply, lenient=True)
+            return replace(daemon, unsafe=primary.unsafe, domains=(primary,))
+        secondary = codec.decode(SecondaryStatus, reply, lenient=True)
+        return replace(daemon, unsafe=secondary.unsafe, domains=secondary.domains)
     except CheckpointdError as error:
-        daemon["trouble"] = str(error)
-    except (AttributeError, TypeError, ValueError):
-        daemon["trouble"] = f"the {entry.role} (pid {entry.pid}) does not answer as a daemon does"
-    return daemon
+        return replace(daemon, error=Problem("daemon-unreachable", str(error)))
+    except (codec.CodecError, AttributeError, TypeError) as error:
+        message = f"The {entry.role} (pid {entry.pid}) returned an invalid status: {error}."
+        return replace(daemon, error=Problem("invalid-status", message, "Restart it if it runs another version."))
 
 
-def with_engine(daemons: list[Daemon]) -> set[object]:
-    """Return the UUIDs of the guests that have a primary."""
-    return {guest.get("uuid") for daemon in daemons if daemon["role"] == "primary" for guest in daemon["domains"]}
+def find(run_dir: Path, kind: type[StatusT], guest: str) -> tuple[DaemonStatus, StatusT] | None:
+    """Return the primary (PrimaryStatus) or secondary (ReplicaStatus) that has `guest`, and the guest's status.
 
-
-def held_alone(run_dir: Path, daemons: list[Daemon]) -> list[Guest]:
-    """Return the guests whose last engine has ended and left their output shut. A guest of `daemons` that has a primary
-    is not among them.
+    Raises UsageError if `guest` is ambiguous, and DaemonError if it was not found and such a daemon did not respond.
     """
-    protected = with_engine(daemons)
-    return [guest for guest in _held_on_xen(run_dir) if guest["uuid"] not in protected] + _held_embedded(
-        run_dir, protected
-    )
+    role = "primary" if kind is PrimaryStatus else "secondary"
+    daemons = [daemon for daemon in query_all(run_dir) if daemon.role == role]
+    status = selector.select(guest, guests_of(daemons))
+    if isinstance(status, kind):
+        return next(daemon for daemon in daemons if status in daemon.domains), status
+    for daemon in daemons:
+        if daemon.error:
+            raise DaemonError(f"{daemon.error} Nothing was changed. Retry the command.")
+    return None
 
 
-def blocked(state_dir: Path, daemons: list[Daemon]) -> list[Guest]:
-    """Return the guests that have a split brain, or that may not start from their disks on this host, each with `code`
-    (an arbiter.Reason) and `why`. A guest that a daemon here protects or stands by for is listed only for the former.
-    """
-    served = {guest.get("uuid") for daemon in daemons for guest in daemon["domains"] if guest.get("state") not in OVER}
-    found = []
-    with suppress(OSError, CheckpointdError):  # the state directory is another user's
-        for record in (record for records in OwnershipStore.all_in(state_dir) for record in records.records()):
-            refusal = record.conflict
-            if refusal is None and record.volumes and record.uuid not in served:
-                refusal = arbiter.may_start(record, arbiter.StartAttempt(""), None)
-            if refusal is not None:
-                found.append({"uuid": record.uuid, "domain": record.name, "code": refusal.code, "why": str(refusal)})
-    return found
+def guests_of(daemons: Iterable[DaemonStatus]) -> list[GuestStatus]:
+    return [guest for daemon in daemons for guest in daemon.domains]
 
 
-def _held_on_xen(run_dir: Path) -> list[Guest]:
-    if not (run_dir / "xen").is_dir():
-        return []
-    from checkpointd.hypervisor.xen.recovery import unplug  # only now: other hosts have none
-
-    return [
-        {"uuid": note.uuid, "domain": note.name, "domid": note.domid, "options": f"--uuid {note.uuid}"}
-        for note in unplug.blocked_outputs(run_dir)
-    ]
-
-
-def _held_embedded(run_dir: Path, protected: set[object]) -> list[Guest]:
-    if not (run_dir / "embedded").is_dir():
-        return []
-    from checkpointd.hypervisor.embedded import (
-        domain_dir,  # only now: Xen hosts have none
-        toolstack,  # only now: Xen hosts have none
-    )
-
-    found = []
-    for namespace, info in domain_dir.read_all(run_dir):
-        with suppress(CheckpointdError):  # it has just ended, or hangs
-            if (
-                info.uuid not in protected
-                and (view := toolstack.query(info)).buffering
-                and not (view.engine or view.paused)
-            ):
-                named = {"uuid": info.uuid, "domain": info.name, "domid": info.domid}
-                found.append({**named, "options": domain_dir.options_for(namespace, info)})
-    return found
-
-
-def only(guests: list[str], daemons: list[Daemon]) -> list[Daemon]:
-    """Return `daemons` with only these guests, given by name or UUID; an empty list keeps all guests. A daemon that has
-    none of them is left out, except one that does not answer.
-    """
-    if not guests:
-        return daemons
-    return [
-        {**daemon, "domains": [domain for domain in daemon["domains"] if is_called(domain, guests)]}
+def only(guests: Sequence[str], daemons: Iterable[DaemonStatus]) -> tuple[DaemonStatus, ...]:
+    """Limit `daemons` to `guests`, if any are given. A daemon without such a guest is kept only if it has an error."""
+    limited = (
+        replace(daemon, domains=tuple(guest for guest in daemon.domains if _is_selected(guest, guests)))
         for daemon in daemons
-        if daemon["trouble"] or any(is_called(domain, guests) for domain in daemon["domains"])
-    ]
+    )
+    return tuple(daemon for daemon in limited if daemon.domains or daemon.error or not guests)
 
 
-def is_called(domain: dict[str, Any], guests: list[str]) -> bool:
-    return domain.get("uuid") in guests or domain.get("domain") in guests
+def all_protected(daemons: Sequence[DaemonStatus]) -> bool:
+    """Return whether there is a guest to protect, and all are protected. A guest's primary overrides its secondary."""
+    protected = {
+        guest.uuid: guest.state in PROTECTED_STATES and not guest.not_ready
+        for guest in sorted(guests_of(daemons), key=lambda guest: isinstance(guest, PrimaryStatus))
+        if not guest.inactive
+    }
+    return bool(protected) and all(protected.values()) and not any(daemon.error for daemon in daemons)
 
 
-def all_well(daemons: list[Daemon]) -> bool:
-    """Return whether at least one daemon runs, all of them answer and are ready, and each guest that has failed over to
-    this host has a primary again.
-    """
-    active = {guest.get("uuid") for daemon in daemons for guest in daemon["domains"] if guest.get("state") == "active"}
-    ready = (not daemon["trouble"] and not any(d.get("not_ready") for d in daemon["domains"]) for daemon in daemons)
-    return bool(daemons) and all(ready) and active <= with_engine(daemons)
+def _is_selected(candidate: selector.Identified, guests: Sequence[str]) -> bool:
+    return not guests or any(selector.matches(guest, candidate) for guest in guests)
 
 
-def all_protected(daemons: list[Daemon]) -> bool:
-    """Return whether there is a guest to protect here, and all such guests are protected. If a guest's primary and its
-    secondary both run here, the primary's word counts.
-    """
-    guests: dict[str, bool] = {}
-    for daemon in sorted(daemons, key=lambda daemon: str(daemon["role"]), reverse=True):  # the primaries last
-        for domain in daemon["domains"]:
-            if domain.get("state") not in OVER:
-                well = domain.get("state") in ("protected", "standby") and not domain.get("not_ready")
-                guests[str(domain.get("uuid"))] = well
-    return bool(guests) and all(guests.values()) and not any(daemon["trouble"] for daemon in daemons)
+def _with_primary(daemons: Iterable[DaemonStatus]) -> set[str]:
+    return {guest.uuid for guest in guests_of(daemons) if isinstance(guest, PrimaryStatus)}
+
+
+# -------------------------------------------------------------------- guests without a daemon
+
+
+def blocked_guests(run_dir: Path, daemons: Iterable[DaemonStatus] = ()) -> list[UnservedGuest]:
+    """Return the guests whose primary has exited and left their output blocked, and that have none in `daemons`."""
+    served = _with_primary(daemons)
+    return [*_blocked_on_xen(run_dir, served), *_blocked_embedded(run_dir, served)]
+
+
+def _blocked_on_xen(run_dir: Path, served: set[str]) -> Iterator[UnservedGuest]:
+    if (run_dir / "xen").is_dir():
+        from checkpointd.hypervisor.xen.recovery import unplug  # imported late, because only Xen hosts need it
+
+        for state in unplug.blocked_outputs(run_dir):
+            if state.uuid not in served:
+                yield output_blocked(state.uuid, state.name, state.domid, f"--uuid {state.uuid}")
+
+
+def _blocked_embedded(run_dir: Path, served: set[str]) -> Iterator[UnservedGuest]:
+    if (run_dir / "embedded").is_dir():
+        from checkpointd.hypervisor.embedded import domain_dir, toolstack  # imported late: Xen hosts do not need it
+
+        for namespace, info in domain_dir.read_all(run_dir):
+            with suppress(CheckpointdError):  # the guest has just stopped, or it hangs
+                if info.uuid in served:
+                    continue
+                view = toolstack.query(info)
+                if view.buffering and not (view.engine or view.paused):
+                    yield output_blocked(info.uuid, info.name, info.domid, domain_dir.options_for(namespace, info))
+
+
+def output_blocked(uuid: str, name: str, domid: int, options: str) -> UnservedGuest:
+    """Describe a guest with blocked output. `options` select it for `checkpointd primary`."""
+    problem = Problem(
+        "output-blocked",
+        "Network output is blocked: the primary has exited, and the secondary has not invalidated its replica.",
+        f"To protect the guest again: `checkpointd primary {options}`. If the secondary will not return, make sure "
+        f"that its host is off, then run `checkpointd standalone {shlex.quote(name or uuid)} --force`.",
+    )
+    return UnservedGuest(uuid, name, domid, problem)
+
+
+def _locked_guests(state_dir: Path, daemons: Iterable[DaemonStatus]) -> list[UnservedGuest]:
+    """Return the guests that have a split brain, and those without an active daemon that must not boot here."""
+    served = {guest.uuid for guest in guests_of(daemons) if not guest.inactive}
+    found = []
+    with suppress(OSError, CheckpointdError):  # the state directory belongs to another user
+        for record in (record for records in OwnershipStore.all_in(state_dir) for record in records.records()):
+            problem = record.conflict
+            if problem is None and record.volumes and record.uuid not in served:
+                problem = arbiter.may_start(record, arbiter.StartAttempt(""), None)
+            if problem is not None:
+                found.append(UnservedGuest(record.uuid, record.name, None, problem))
+    return found

@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd import __version__
-from checkpointd.admin import daemons as fleet
+from checkpointd.admin import daemons
 from checkpointd.cli import arguments
 from checkpointd.daemon import history, paths, registry
 from checkpointd.daemon.units import format_size
+from checkpointd.util import codec
 from checkpointd.util.proc import is_trusted
 
 if TYPE_CHECKING:
@@ -240,9 +241,7 @@ def _related_pids() -> Iterator[str]:
 
 
 def status(host: HostPaths) -> str:
-    daemons = fleet.gather(host.run_dir)
-    found = {"daemons": daemons, "held": fleet.held_alone(host.run_dir, daemons)}
-    return json.dumps({**found, "blocked": fleet.blocked(host.state_dir, daemons)}, indent=1)
+    return json.dumps(codec.encode(daemons.host_status(host.run_dir, host.state_dir)), indent=1)
 
 
 def events(host: HostPaths) -> str:

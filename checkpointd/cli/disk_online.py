@@ -1,4 +1,4 @@
-"""The storage administration actions of `checkpointd disk`: resize and freeze (docs/guide/disks.md)."""
+"""`checkpointd disk resize` and `disk freeze`: the actions on the volumes of a protected guest."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.admin.daemons import entry_of, serving
+from checkpointd.admin import daemons
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.util import codec, selector
 from checkpointd.util.errors import (
     CheckpointdError,
     DaemonError,
@@ -24,7 +26,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.admin.daemons import Guest
     from checkpointd.daemon import registry
 
 RENEW: Final = 1.0  # s between two renewals of a freeze, whose lease is 5 s
@@ -38,10 +39,10 @@ def freeze(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) -
 
     Raises StateError if the volumes cannot be frozen, or changed while the command ran; UsageError; DaemonError.
     """
-    found = _daemon_of(run_dir, "secondary", guest)
+    found = daemons.find(run_dir, ReplicaStatus, guest)
     if found is None:
-        raise StateError(f"no secondary on this host has a replica of {guest}. See `checkpointd status`")
-    entry, uuid = found[0], found[1]["uuid"]
+        raise StateError(f"No secondary on this host has a replica of {guest}. See `checkpointd status`.")
+    entry, uuid = found[0], found[1].uuid
     frozen = send_command(entry, "freeze", guest=uuid, timeout_ns=timeout_ns)
     token = frozen["token"]
     try:
@@ -53,9 +54,9 @@ def freeze(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) -
     try:
         send_command(entry, "thaw", guest=uuid, token=token)
     except DaemonError as error:
-        raise DaemonError(f"{error}. The snapshot may be inconsistent. Delete it, and retry") from error
+        raise DaemonError(f"{error} The snapshot may be inconsistent. Delete it, and retry.") from error
     # Not on stdout, which may carry the backup itself.
-    print(f"{guest}: the volumes held epoch {frozen['epoch']}, current at {utc(frozen['time'])}", file=sys.stderr)
+    print(f"{guest}: the volumes were frozen at epoch {frozen['epoch']}, from {utc(frozen['time'])}", file=sys.stderr)
     return code
 
 
@@ -64,7 +65,7 @@ def _run(command: Sequence[str], renew: Callable[[], object]) -> int:
     try:
         process = subprocess.Popen(command)
     except OSError as error:
-        raise UsageError(f"cannot run {command[0]}: {error.strerror}") from error
+        raise UsageError(f"Cannot run {command[0]}: {error.strerror}.") from error
     while True:
         try:
             code = process.wait(RENEW)
@@ -81,19 +82,19 @@ def resize(run_dir: Path, guest: str) -> int:
     The guest's primary, if it has one, ends its session, grows the disks, and starts a new session. Raises
     VolumeSizeError, with nothing changed, if a volume of the secondary is too small; HypervisorError; DaemonError.
     """
-    from checkpointd.block import resize as disks  # only now: `freeze` works without Xen
+    from checkpointd.block import resize as disks  # imported late, because `freeze` works without Xen
 
-    primary = _daemon_of(run_dir, "primary", guest)
-    uuid = primary[1]["uuid"] if primary else _xen_uuid(run_dir, guest)
+    primary = daemons.find(run_dir, PrimaryStatus, guest)
+    uuid = primary[1].uuid if primary else _xen_uuid(run_dir, guest)
     sizes = disks.sizes(uuid)
     if not sizes:
         raise NoSuchDomainError(
             f"{guest} has no disk with `script=block-checkpointd` on this host. An embedded guest's disk grows when "
-            "the guest is started with a larger --disk"
+            "the guest is started with a larger --disk."
         )
     wanted = {disk: size.volume for disk, size in sizes.items() if size.disk < size.volume}
     if not wanted:
-        print(f"{guest}: every disk already has the size of its volume. Grow the volume, then repeat this command")
+        print(f"{guest}: every disk already fills its volume. Grow the volume, then repeat this command.")
         return 0
     if primary is None:
         disks.grow(run_dir, uuid)
@@ -101,11 +102,11 @@ def resize(run_dir: Path, guest: str) -> int:
         _require_capacity(primary[0], wanted)
         send_command(primary[0], "resize")
         if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
-            raise DaemonError(f"the primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. See its log")
+            raise DaemonError(f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. See its log.")
     for disk, size in wanted.items():
         print(f"{guest}: {disk} has grown from {sizes[disk].disk} to {size} bytes")
     if primary is not None:
-        print("The primary resyncs now. The guest is protected again once `checkpointd status` shows `protected`")
+        print("A resync follows. The guest is protected again once `checkpointd status` shows `protected`.")
     return 0
 
 
@@ -114,7 +115,7 @@ def _require_capacity(primary: registry.DaemonEntry, wanted: Mapping[str, int]) 
     short: dict[str, int] = {}
 
     def fits() -> bool:
-        there = send_command(primary, "status")["secondary_volumes"]
+        there = codec.decode(PrimaryStatus, send_command(primary, "status"), lenient=True).secondary_volumes
         short.clear()
         short.update({disk: size for disk, size in there.items() if size < wanted.get(disk, 0)})
         return not short
@@ -122,8 +123,8 @@ def _require_capacity(primary: registry.DaemonEntry, wanted: Mapping[str, int]) 
     if not _wait(fits, CAPACITY_TIMEOUT):
         faults = (f"{size} bytes for {disk}, which needs {wanted[disk]}" for disk, size in short.items())
         raise VolumeSizeError(
-            f"the secondary's volume is too small: it has {', and '.join(faults)}. Nothing was changed. Grow it "
-            "on the secondary, then repeat this command"
+            f"The secondary's volume is too small: it has {', and '.join(faults)}. Nothing was changed. Grow it "
+            "on the secondary, then repeat this command."
         )
 
 
@@ -136,14 +137,8 @@ def _wait(condition: Callable[[], bool], timeout: float) -> bool:
     return True
 
 
-def _daemon_of(run_dir: Path, role: str, guest: str) -> tuple[registry.DaemonEntry, Guest] | None:
-    """Return what serving() does, with the daemon as its entry in the run directory."""
-    found = serving(run_dir, role, guest)
-    return None if found is None else (entry_of(found[0]), found[1])
-
-
 def _xen_uuid(run_dir: Path, guest: str) -> str:
-    """Return the UUID of the Xen domain named `guest`, or `guest` itself if there is none."""
+    """Return the UUID of the Xen domain that `guest` selects, or `guest` itself if there is none."""
     from checkpointd.hypervisor.xen import versions
 
     if not versions.is_dom0():
@@ -152,4 +147,4 @@ def _xen_uuid(run_dir: Path, guest: str) -> str:
     from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 
     domains = XenHypervisor(run_dir, UnsafeOptions(disk=False, output=False, untested=True)).domains()
-    return next((info.uuid for info in domains if info.name == guest), guest)
+    return info.uuid if (info := selector.select(guest, domains)) else guest

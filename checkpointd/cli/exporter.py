@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.admin.daemons import held_alone
+from checkpointd.admin.daemons import blocked_guests
 from checkpointd.daemon import options as settings
 from checkpointd.daemon.config import ExporterOptions
 
@@ -30,6 +30,4 @@ def run(args: argparse.Namespace) -> int:
     options = settings.load(ExporterOptions, args)
     from checkpointd.daemon import exporter  # imported late, because --help does not need prometheus_client
 
-    return exporter.run(
-        options, lambda: [(guest["domain"], guest["uuid"]) for guest in held_alone(options.run_dir, [])]
-    )
+    return exporter.run(options, lambda: [(guest.domain, guest.uuid) for guest in blocked_guests(options.run_dir)])

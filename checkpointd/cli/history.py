@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
-from checkpointd.cli.status import printable
+from checkpointd.cli.stdio import printable
 from checkpointd.daemon import history
 from checkpointd.util import selector
 from checkpointd.util.errors import StateError

@@ -1,254 +1,243 @@
-"""checkpointd status: show the daemons of this machine and the guests they protect.
-
-The JSON (--json) is an interface. `schema` grows when a field changes its meaning or is removed. New fields may be
-added without that. docs/guide/operations.md describes them.
-"""
+"""checkpointd status: show the daemons and guests on this host. checkpointd.admin.daemons defines the JSON."""
 
 from __future__ import annotations
 
 import json
-import shlex
+import shutil
+import socket
 import sys
 import textwrap
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Final
 
-from checkpointd.admin import daemons as fleet
+from checkpointd.admin import daemons
 from checkpointd.cli import arguments
+from checkpointd.cli.stdio import printable
 from checkpointd.daemon import runbook
+from checkpointd.daemon.history import utc
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND, format_size, parse_duration
-from checkpointd.ha.arbiter import RefusalCode
-from checkpointd.util.errors import NoSuchDomainError, ProtectionLostError
+from checkpointd.util import codec
+from checkpointd.util.errors import ProtectionLostError
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
-    from checkpointd.admin.daemons import Daemon, Guest
+    from checkpointd.admin.daemons import HostStatus, UnservedGuest
+    from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, ReplicaDiskStatus
 
-SCHEMA = 2
-WIDTH = 100  # columns
-LEAST = 8  # columns; no name is shortened to less
-LOOK_EVERY = 0.2  # s; between two looks of --wait
-SHOWN_FOR = 3600  # s; a guest whose protection has ended is in the table for so long
-WAITS = SECOND  # ns; a shorter wait of a guest's output is not shown: a part of the interval is always waited for
-DROPS_SHOWN_FOR = 10 * MINUTE  # ns; so long after the last one, `status` tells of packets that were dropped
+    Row = dict[str, str]  # cells by column head
+
+WIDTH: Final = 100  # columns
+WATCH_WIDTH: Final = 80  # columns
+MIN_NAME_WIDTH: Final = 8  # columns
+WAIT_POLL: Final = 0.2  # s
+WATCH_POLL: Final = 1.0  # s
+INACTIVE_SHOWN_FOR: Final = 3600  # s that a guest stays in the table after its protection has ended
+MIN_WAIT_SHOWN: Final = SECOND  # ns; output always waits for part of an interval
+DROPS_SHOWN_FOR: Final = 10 * MINUTE  # ns after the last dropped packet
 
 DESCRIPTION = """\
-Show the daemons of this machine and the guests they protect, a line for each guest:
+Show the daemons and guests on this host, one line per guest. Problems and unsafe options follow the table.
 
-  STATE   primary: connecting, syncing, protected, disconnected, invalidating, unprotected, stopping
-          secondary: waiting, syncing, standby (it could go on with the guest), active (the guest runs here), ...
-  FOR     how long it has been in that state
-  PEER    the other side
-  AGE     how old the last epoch is that the secondary has: what a failover would lose of the guest's work
-  EVERY   the interval between two epochs
-  P50 P99 how long the guest stands still for an epoch: the median, and 99 of 100 epochs
-  WAITING how long the guest's users have been waiting for an answer that is held back
+  STATE    primary: connecting, syncing, protected, disconnected, invalidating, unprotected, stopping
+           secondary: waiting, syncing, standby (ready to fail over), active (the guest runs here), ...
+  FOR      time in that state
+  PEER     the other host
+  AGE      age of the last acknowledged epoch: the work that a failover would lose
+  EVERY    checkpoint interval
+  P50 P99  time that the guest is suspended for a checkpoint: median and 99th percentile
+  WAITING  how long network output has been waiting for release
 
-Below are the reasons, and whatever is unsafe. `checkpointd top` shows the guests anew each second."""
+--watch also shows:
 
-HEADS = ("GUEST", "ROLE", "STATE", "FOR", "PEER", "AGE", "EVERY", "P50", "P99", "WAITING")
-SHORTENED = (0, 4)  # columns whose texts may be shortened: GUEST and PEER
-UNITS = (("d", 24 * HOUR), ("h", HOUR), ("m", MINUTE), ("s", SECOND), ("ms", MILLISECOND), ("us", MICROSECOND))
+  OUTPUT   size of the buffered network output
+  DISKS    progress of a disk resync, or the state of the replica disks
+  JOURNAL  used fraction of the disk journal"""
+
+HEADS: Final = ("GUEST", "ROLE", "STATE", "FOR", "PEER", "AGE", "EVERY", "P50", "P99", "WAITING")
+PRIMARY_HEADS: Final = ("GUEST", "STATE", "FOR", "AGE", "EVERY", "P50", "P99", "OUTPUT", "WAITING", "DISKS")
+SECONDARY_HEADS: Final = ("REPLICA", "STATE", "FOR", "AGE", "EVERY", "PEER", "DISKS", "JOURNAL")
+NAME_HEADS: Final = ("GUEST", "REPLICA", "PEER")  # columns that may be shortened
+UNITS: Final = (("d", 24 * HOUR), ("h", HOUR), ("m", MINUTE), ("s", SECOND), ("ms", MILLISECOND), ("us", MICROSECOND))
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("guest", nargs="*", help="show only these guests, by name or UUID")
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument("guest", nargs="*", help="show only these guests, by name, domain ID or UUID")
+    output = parser.add_mutually_exclusive_group()
+    output.add_argument("--json", action="store_true", help="print one JSON object")
+    output.add_argument("--watch", action="store_true", help="refresh one screen every second, until Ctrl-C")
     parser.add_argument("--wait", choices=("protected",), help="wait until all guests are protected, then show them")
     parser.add_argument(
         "--timeout",
         type=parse_duration,
         metavar="TIME",
-        help="with --wait: give up after this time, such as 1m, with exit code 14",
+        help="with --wait: exit with code 14 after this time, such as 1m",
     )
     parser.add_argument(
         "--exit-code",
         action="store_true",
-        help="end with exit code 1 if no daemon runs, one is not ready, or a guest has a split brain or is unprotected "
-        "after a failover",
+        help="exit with code 1 if no daemon is running, one is not ready, or a guest has a split brain or is "
+        "unprotected after a failover",
     )
     arguments.add_run_dir(parser)
     arguments.add_state_dir(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    deadline = None if args.timeout is None else time.monotonic() + args.timeout / SECOND
-    # Daemons that are waited for may not have their names in the run directory yet.
-    while args.wait and not fleet.all_protected(fleet.only(args.guest, fleet.gather(args.run_dir))):
-        if deadline is not None and time.monotonic() >= deadline:
-            _show(args, *_look(args))
-            raise ProtectionLostError("not all guests are protected, and the time of --timeout is over")
-        time.sleep(LOOK_EVERY)
-    daemons, held = _look(args)
-    _show(args, daemons, held)
-    if not args.exit_code:
+    timed_out = args.wait and not _wait_until_protected(args)
+    if args.watch and not timed_out:
+        _watch(args)
         return 0
-    split_brain = any(guest["code"] == RefusalCode.SPLIT_BRAIN for guest in _blocked(args, daemons))
-    return 0 if fleet.all_well(daemons) and not held and not split_brain else 1
-
-
-def _look(args: argparse.Namespace) -> tuple[list[Daemon], list[Guest]]:
-    daemons = fleet.gather(args.run_dir)
-    held = fleet.held_alone(args.run_dir, daemons)
-    if not (daemons or held or _blocked(args, daemons)):
-        fleet.refuse_if_elsewhere(args.run_dir)
-    if not args.guest:
-        return daemons, held
-    found = fleet.only(args.guest, daemons), [guest for guest in held if fleet.is_called(guest, args.guest)]
-    if not any(found) and not _blocked(args, daemons):
-        raise NoSuchDomainError(f"no daemon here knows {' or '.join(args.guest)}: `checkpointd status` shows all")
-    return found
-
-
-def _blocked(args: argparse.Namespace, daemons: list[Daemon]) -> list[Guest]:
-    blocked = fleet.blocked(args.state_dir, daemons)
-    return [guest for guest in blocked if not args.guest or fleet.is_called(guest, args.guest)]
-
-
-def _show(args: argparse.Namespace, daemons: list[Daemon], held: list[Guest]) -> None:
-    blocked = _blocked(args, daemons)
+    host = daemons.host_status(args.run_dir, args.state_dir, args.guest)
+    if host.empty:
+        daemons.explain_empty(args.run_dir, args.guest)
     if args.json:
-        print(json.dumps({"schema": SCHEMA, "daemons": daemons, "held": held, "blocked": blocked}), flush=True)
+        print(json.dumps(codec.encode(host)), flush=True)
+    else:
+        if not host.daemons:
+            print(f"No daemon is running (none is registered in {args.run_dir}).", file=sys.stderr)
+        if lines := page(host, time.time()):
+            print("\n".join(lines), flush=True)
+    if timed_out:
+        raise ProtectionLostError("Timed out: not all guests are protected.")
+    return int(args.exit_code and not host.healthy)
+
+
+def _wait_until_protected(args: argparse.Namespace) -> bool:
+    """Return False if --timeout expires. Daemons and guests may appear during the wait."""
+    deadline = None if args.timeout is None else time.monotonic() + args.timeout / SECOND
+    while not daemons.all_protected(daemons.only(args.guest, daemons.query_all(args.run_dir))):
+        if deadline is not None and time.monotonic() >= deadline:
+            return False
+        time.sleep(WAIT_POLL)
+    return True
+
+
+def _watch(args: argparse.Namespace) -> None:
+    """Redraw the screen until interrupted. Without a terminal, print it once."""
+
+    def text() -> str:
+        host = daemons.host_status(args.run_dir, args.state_dir, args.guest)
+        return "\n".join(screen(host, socket.gethostname(), time.time(), shutil.get_terminal_size().lines))
+
+    if not sys.stdout.isatty():
+        print(text())
         return
-    if not daemons:
-        print(f"no daemon is running (none has its name in {args.run_dir})", file=sys.stderr)
-    lines = page(daemons, held, time.time()) if daemons or held else []
-    shown = [domain.get("not_ready") or "" for daemon in daemons for domain in daemon["domains"]]
-    for guest in (guest for guest in blocked if not any(guest["why"] in text for text in shown)):
-        lines += wrapped(f"{called(guest)}: {guest['why']}")
-    if lines:
-        print("\n".join(lines), flush=True)
+    print("\x1b[?1049h\x1b[?25l", end="")  # alternate screen, no cursor
+    try:
+        while True:  # overwrite each line and erase its remainder, so that nothing flickers
+            print("\x1b[H" + text().replace("\n", "\x1b[K\n") + "\x1b[J", end="", flush=True)
+            time.sleep(WATCH_POLL)
+    finally:
+        print("\x1b[?25h\x1b[?1049l", end="", flush=True)
 
 
-# -------------------------------------------------------------------- for people
+# -------------------------------------------------------------------- layouts
 
 
-def page(daemons: list[Daemon], held: list[Guest], now: float) -> list[str]:
-    """Format the table, and below it notes on guests and daemons: reasons, troubles, unsafe options. `held`: guests
-    that held_alone() has found. `now`: s since 1970.
-    """
-    rows: list[tuple[str, ...]] = [HEADS]
+def page(host: HostStatus, now: float) -> list[str]:
+    """Format the table, followed by notes on guests and daemons. `now`: Unix time."""
+    rows: list[Row] = []
     notes: list[str] = []
     hidden = 0
-    protected = fleet.with_engine(daemons)
-    for daemon in daemons:
-        role = daemon["role"]
-        for domain in daemon["domains"]:
-            if domain.get("state") in fleet.OVER and now - domain.get("since", now) > SHOWN_FOR:
+    for daemon in host.daemons:
+        for guest in daemon.domains:
+            if guest.inactive and now - guest.since > INACTIVE_SHOWN_FOR:
                 hidden += 1
                 continue
-            rows.append(row(role, domain, now))
-            # `not_ready` has the reason in it.
-            if said := domain.get("not_ready") or domain.get("reason"):
-                if domain.get("state") != "active":
-                    said += runbook.advice(str(domain.get("state")))
-                elif domain.get("uuid") not in protected:
-                    said += ". It is not protected" + runbook.advice("active")
-                notes.append(f"{called(domain)}, {role}: {said}")
-            notes += [f"{called(domain)}, {role}: {text}" for text in (*of_output(domain), *of_disks(domain))]
-            if unverified := domain.get("unverified"):
-                notes.append(f"{called(domain)}, {role}: unknown until a failover: {'; '.join(unverified)}")
-        if not daemon["domains"]:
-            rows.append(("-", role, *"-" * (len(HEADS) - 2)))
-        if daemon["trouble"]:
-            notes.append(daemon["trouble"])
-        notes += [f"{role} {daemon['id']}: UNSAFE: {option}" for option in daemon["unsafe"]]
-    for guest in held:
-        name = called(guest)
-        rows.append((name, "-", "no engine", *"-" * (len(HEADS) - 3)))
-        notes.append(
-            f"{name}: its users get no answers, because its engine has ended and its secondary has not given it up. "
-            f"Protect it again: checkpointd primary {guest['options']}. Or, if the secondary will not come back, "
-            f"make sure that its host is off, and run here: checkpointd standalone {shlex.quote(name)} --force"
-        )
+            rows.append({"ROLE": daemon.role, **_row(guest, now, MIN_WAIT_SHOWN)})
+            notes += [f"{guest.name}, {daemon.role}: {note}" for note in _notes(host, guest)]
+        if not daemon.domains:
+            rows.append({"ROLE": daemon.role})
+        if daemon.error:
+            notes.append(str(daemon.error))
+        notes += [f"{daemon.role} {daemon.id}: UNSAFE: {problem}" for problem in daemon.unsafe]
+    rows += map(_blocked_row, host.blocked_guests)
+    notes += [f"{guest.name}: {guest.problem}" for guest in host.blocked_guests]
     if hidden:
-        notes.append(f"{hidden} more whose protection ended over an hour ago: see --json")
-    return [*table(rows), *(line for note in notes for line in wrapped(note))]
+        notes.append(f"Not shown: {hidden} whose protection ended more than an hour ago. See --json.")
+    shown = " ".join(notes)
+    notes += [f"{guest.name}: {guest.problem}" for guest in host.locked_guests if guest.problem.message not in shown]
+    lines = _table(HEADS, rows, WIDTH) if host.daemons or rows else []
+    for note in notes:
+        lines += textwrap.wrap(printable(note), WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    return lines
 
 
-def row(role: str, domain: dict[str, Any], now: float) -> tuple[str, ...]:
-    since, waiting = domain.get("since"), domain.get("output_waiting_ns") or 0
-    return (
-        called(domain),
-        role,
-        str(domain.get("state") or "-"),
-        "-" if since is None else short(max(int(now - since), 0) * SECOND),
-        str(domain.get("peer") or "-"),
-        *(short(domain.get(name)) for name in ("epoch_age_ns", "interval_ns", "pause_p50_ns", "pause_p99_ns")),
-        short(waiting) if waiting >= WAITS else "-",
-    )
+def screen(host: HostStatus, hostname: str, now: float, height: int) -> list[str]:
+    """Format one screen of --watch: a summary, one table per role with the unhealthy guests first, and the problems."""
+
+    def problem(guest: GuestStatus) -> str | None:
+        if guest.not_ready:
+            return guest.not_ready.message
+        return "The guest runs here unprotected." if host.needs_primary(guest) else None
+
+    guests = [guest for guest in daemons.guests_of(host.daemons) if not guest.inactive]
+    guests.sort(key=lambda guest: (not problem(guest), guest.name))
+    primaries = [*map(_blocked_row, host.blocked_guests)]
+    primaries += [_row(guest, now) for guest in guests if isinstance(guest, PrimaryStatus)]
+    replicas = [_row(guest, now) for guest in guests if isinstance(guest, ReplicaStatus)]
+    notes = [daemon.error.message for daemon in host.daemons if daemon.error]
+    notes += [f"{guest.name}: {guest.problem.message}" for guest in (*host.blocked_guests, *host.locked_guests)]
+    notes += [f"{guest.name}: {text}" for guest in guests if (text := problem(guest))]
+
+    lines: list[str] = []
+    for heads, rows in ((PRIMARY_HEADS, primaries), (SECONDARY_HEADS, replicas)):
+        lines += ["", *_table(heads, rows, WATCH_WIDTH)] if rows else []
+    lines += ["", *map(_truncate, notes)] if notes else []
+    lines = lines or ["", "No daemon on this host has a guest."]
+    if len(lines) >= height:
+        lines[height - 2 :] = [f"{len(lines) - height + 2} more lines: see `checkpointd status`"]
+    total, healthy = len(primaries) + len(replicas), sum(not problem(guest) for guest in guests)
+    summary = f"{healthy} of {total} guests healthy" if total else "no guests"
+    return [_truncate(f"{time.strftime('%H:%M:%S UTC', time.gmtime(now))}  {summary}  {hostname}"), *lines]
 
 
-def of_output(domain: dict[str, Any]) -> Iterator[str]:
-    """Tell what the guest's output buffer holds while users wait for it, and what it has dropped lately."""
-    held, limit = domain.get("output_buffered_bytes"), domain.get("output_limit_bytes") or 0
-    if held and limit and (domain.get("output_waiting_ns") or 0) >= WAITS:
-        packets = domain.get("output_buffered_packets")
-        yield f"{packets} packets are held: {100 * held / limit:.0f}% of its output buffer ({format_size(limit)})"
-    if repairs := domain.get("output_repairs"):
-        yield f"another program changed its tc filter or tap (repairs: {repairs}). Stop that program; see the log"
-    age = domain.get("output_dropped_age_ns")
-    if age is not None and age < DROPS_SHOWN_FOR:
-        dropped = ", ".join(f"{packets} of {name}" for name, packets in domain["output_dropped_of"].items() if packets)
-        yield (
-            f"its output buffer ({format_size(limit)}) was full {short(age)} ago. Packets dropped so far: {dropped}. "
-            "Shorten --interval, or set a larger output-buffer"
-        )
+# -------------------------------------------------------------------- cells
 
 
-def of_disks(domain: dict[str, Any]) -> Iterator[str]:
-    """Tell how far a copy of the guest's disks is, and which epoch of them a guest has left here."""
-    disks = domain.get("disks") or {}
-    if left := disks.get("to_copy_bytes"):  # on the primary
-        limit = f" (resync-rate: {format_size(rate)})" if (rate := disks.get("copy_rate")) else ""
-        speed = (
-            f", at {disks['copied_per_s'] >> 20}MiB/s{limit}: {short(disks['to_copy_ns'])} to go"
-            if disks["to_copy_ns"]
-            else ""
-        )
-        yield f"{-(-left >> 20)}MiB of its disks ({format_size(disks['bytes'])}) are still to be copied{speed}"
-    found = disks.get("scrub") or {}
-    if found.get("differences"):
-        yield f"{found['differences']}MiB of the secondary's disks differed from the guest's, and were sent again"
-    if found.get("damaged"):
-        yield f"{found['damaged']}MiB of that differed once more: look for errors of disks in both kernels' logs"
-    if found.get("unreadable"):
-        yield f"{found['unreadable']}MiB of its disks cannot be read on one of the hosts: see both kernels' logs"
-    copied = disks.get("copied_bytes")
-    if copied is not None:
-        # The guest writes on meanwhile, and that is copied, too.
-        yield f"its disks are being copied: {min(99, 100 * copied // disks['bytes'])}% of {format_size(disks['bytes'])}"
-    if disks.get("state") == "inconsistent":
-        yield from of_undo_log(disks)
-    # Volumes that were handed over are the guest's as long as it runs, and stale once it runs elsewhere.
-    kept = ("consistent", "in-use") if domain.get("state") in ("failed", "failover-interrupted") else ("consistent",)
-    if disks.get("state") in kept and disks["time"] and domain.get("committed_epoch") is None:
-        when = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(disks["time"]))
-        yield f"its disks are here as they were at epoch {disks['epoch']}, about {when} UTC"
+def _row(guest: GuestStatus, now: float, min_wait: int = 0) -> Row:
+    row = {
+        "GUEST": guest.name,
+        "REPLICA": guest.name,
+        "STATE": guest.state,
+        "FOR": _duration(max(int(now - guest.since), 0) * SECOND),
+        "PEER": guest.peer or "-",
+        "AGE": _duration(guest.epoch_age_ns),
+        "EVERY": _duration(guest.interval_ns),
+    }
+    if isinstance(guest, PrimaryStatus):
+        row["P50"], row["P99"] = _duration(guest.pause_p50_ns), _duration(guest.pause_p99_ns)
+        row["OUTPUT"] = _size(guest.output_buffered_bytes)
+        if guest.output_waiting_ns >= min_wait:
+            row["WAITING"] = _duration(guest.output_waiting_ns)
+        if disks := guest.disks:
+            eta = f" {_duration(disks.resync_eta_ns)}" if disks.resync_eta_ns else ""
+            done = 100 * (disks.bytes - disks.out_of_sync_bytes) // disks.bytes
+            row["DISKS"] = f"{done}%{eta}" if disks.out_of_sync_bytes else "in sync"
+    elif isinstance(guest, ReplicaStatus) and (replica := guest.disks):
+        percent = _resynced_percent(replica)
+        row["DISKS"] = replica.state if percent is None else f"{percent}%"
+        if replica.journal_used is not None:
+            row["JOURNAL"] = f"{replica.journal_used:.0%}"
+    return row
 
 
-def of_undo_log(disks: dict[str, Any]) -> Iterator[str]:
-    """Report what a forced failover would boot from while a resync is incomplete."""
-    if disks.get("undo_log") == "overflowed":
-        yield (
-            "its disks here are INCONSISTENT until the resync completes, because the undo log has overflowed "
-            "(disk-undo-log). A forced failover would boot from a mixture of old and new data"
-        )
-    elif disks.get("undo_log") == "active":
-        state = "the state in which the guest left them on this host"
-        if disks["epoch"] and disks["time"]:
-            state = f"epoch {disks['epoch']}, {time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(disks['time']))} UTC"
-        yield f"a forced failover would roll its disks back to {state}"
+def _blocked_row(guest: UnservedGuest) -> Row:
+    return {"GUEST": guest.name, "STATE": "no engine"}
 
 
-def called(domain: dict[str, Any]) -> str:
-    return str(domain.get("domain") or domain.get("uuid") or "-")
+def _resynced_percent(disks: ReplicaDiskStatus) -> int | None:
+    """Return the progress of a resync, at most 99: the data received includes what the guest writes meanwhile."""
+    if disks.resynced_bytes is None or not disks.bytes:
+        return None
+    return min(99, 100 * disks.resynced_bytes // disks.bytes)
 
 
-def short(nanoseconds: float | None) -> str:
-    """Format a duration in six columns at most. Two digits are enough."""
+def _duration(nanoseconds: float | None) -> str:
+    """Format a duration with two significant digits, in at most six columns."""
     if not nanoseconds:
         return "-" if nanoseconds is None else "0s"
     name, size = next(((name, size) for name, size in UNITS if nanoseconds >= size), UNITS[-1])
@@ -256,33 +245,112 @@ def short(nanoseconds: float | None) -> str:
     return f"{value:.1f}{name}" if value < 10 and name in ("ms", "s") and value % 1 else f"{int(value)}{name}"
 
 
-def table(rows: list[tuple[str, ...]], width: int = WIDTH, names: tuple[int, ...] = SHORTENED) -> list[str]:
-    """Align the columns within `width`. If they are wider, those of names and addresses are shortened."""
-    clean = [[printable(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*clean, strict=True)]
+def _size(nbytes: int | None) -> str:
+    """Format a size in at most five columns."""
+    if nbytes is None:
+        return "-"
+    for unit in "BKMG":
+        if nbytes < 1000:
+            return f"{nbytes}{unit}"
+        nbytes = -(-nbytes >> 10)
+    return f"{nbytes}T"
+
+
+def _table(heads: Sequence[str], rows: Sequence[Row], width: int) -> list[str]:
+    """Align the columns `heads` within `width`, shortening names and addresses if necessary."""
+    cells = [heads, *([printable(row.get(head, "-")) for head in heads] for row in rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    names = [column for column, head in enumerate(heads) if head in NAME_HEADS]
     while sum(widths) + 2 * (len(widths) - 1) > width:
         widest = max(names, key=lambda column: widths[column])
-        if widths[widest] <= LEAST:
+        if widths[widest] <= MIN_NAME_WIDTH:
             break
         widths[widest] -= 1
     return [
-        "  ".join(shortened(cell, width).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-        for row in clean
+        "  ".join(_shorten(cell, width).ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
+        for line in cells
     ]
 
 
-def shortened(text: str, width: int) -> str:
-    """Leave out the middle of a long name, because names often differ at their ends."""
+def _shorten(text: str, width: int) -> str:
+    """Omit the middle of a long name, because names often differ at the end."""
     if len(text) <= width:
         return text
     end = (width - 2) // 2
     return f"{text[: width - 2 - end]}..{text[-end:]}"
 
 
-def wrapped(text: str) -> list[str]:
-    return textwrap.wrap(printable(text), WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+def _truncate(text: str) -> str:
+    return printable(text if len(text) <= WATCH_WIDTH else f"{text[: WATCH_WIDTH - 2]}..")
 
 
-def printable(text: str) -> str:
-    """Replace unprintable characters, such as line breaks, by `?`: a peer may have put anything into a name."""
-    return "".join(c if c.isprintable() else "?" for c in text)
+# -------------------------------------------------------------------- notes below the table
+
+
+def _notes(host: HostStatus, guest: GuestStatus) -> Iterator[str]:
+    if problem := guest.not_ready or guest.reason:  # not_ready includes the reason
+        if host.needs_primary(guest):
+            yield f"{problem} The guest is not protected.{runbook.advice(guest.state)}"
+        else:
+            yield f"{problem}{'' if guest.state == 'active' else runbook.advice(guest.state)}"
+    if isinstance(guest, PrimaryStatus):
+        yield from output_notes(guest)
+        yield from _primary_disk_notes(guest.disks) if guest.disks else ()
+    elif isinstance(guest, ReplicaStatus):
+        yield from replica_disk_notes(guest, guest.disks) if guest.disks else ()
+        if guest.unverified:
+            yield f"Cannot be tested before a failover: {'; '.join(guest.unverified)}."
+
+
+def output_notes(guest: PrimaryStatus) -> Iterator[str]:
+    buffered, limit = guest.output_buffered_bytes, guest.output_limit_bytes or 0
+    if buffered and limit and guest.output_waiting_ns >= MIN_WAIT_SHOWN:
+        packets = guest.output_buffered_packets
+        yield f"{packets} packets are buffered: {buffered / limit:.0%} of the output buffer ({format_size(limit)})."
+    if guest.output_repairs:
+        yield (
+            f"Another program changed the guest's tc filter or tap (repairs: {guest.output_repairs}). See the log, and "
+            "stop that program."
+        )
+    age = guest.output_dropped_age_ns
+    if age is not None and age < DROPS_SHOWN_FOR:
+        dropped = ", ".join(f"{count} on {name}" for name, count in guest.output_dropped_by_interface.items() if count)
+        yield (
+            f"The output buffer ({format_size(limit)}) overflowed {_duration(age)} ago. Packets dropped so far: "
+            f"{dropped}. Shorten --interval, or increase --output-buffer."
+        )
+
+
+def _primary_disk_notes(disks: PrimaryDiskStatus) -> Iterator[str]:
+    if remaining := disks.out_of_sync_bytes:
+        speed = ""
+        if disks.resync_eta_ns and disks.resync_bytes_per_s is not None:
+            limit = f" (--resync-rate {format_size(disks.resync_rate)})" if disks.resync_rate else ""
+            speed = f", {_duration(disks.resync_eta_ns)} at {disks.resync_bytes_per_s >> 20}MiB/s{limit}"
+        yield f"Disk resync: {-(-remaining >> 20)}MiB of {format_size(disks.bytes)} remaining{speed}."
+    if scrub := disks.scrub:
+        if scrub.differences:
+            yield f"{scrub.differences}MiB of the replica disks differed from the guest's disks and were resent."
+        if scrub.damaged:
+            yield f"{scrub.damaged}MiB differed again after repair. Check both hosts' kernel logs for disk errors."
+        if scrub.unreadable:
+            yield f"{scrub.unreadable}MiB of the disks are unreadable on one host. Check both hosts' kernel logs."
+
+
+def replica_disk_notes(guest: ReplicaStatus, disks: ReplicaDiskStatus) -> Iterator[str]:
+    if (percent := _resynced_percent(disks)) is not None:
+        yield f"Disk resync: {percent}% of {format_size(disks.bytes or 0)} received."
+    if disks.state == "inconsistent" and disks.undo_log == "overflowed":
+        yield (
+            "The replica disks are INCONSISTENT until the resync completes: the undo log (--disk-undo-log) has "
+            "overflowed. A forced failover would boot from a mixture of old and new data."
+        )
+    elif disks.state == "inconsistent" and disks.undo_log == "active":
+        target = "the state in which the guest left them on this host"
+        if disks.epoch and disks.time:
+            target = f"epoch {disks.epoch}, {utc(disks.time)}"
+        yield f"A forced failover would roll the disks back to {target}."
+    # Volumes that are in use belong to the guest while it runs here, and are stale once it runs elsewhere.
+    usable = ("consistent", "in-use") if guest.state in ("failed", "failover-interrupted") else ("consistent",)
+    if disks.state in usable and disks.time and guest.committed_epoch is None:
+        yield f"The replica disks contain epoch {disks.epoch}, from about {utc(disks.time)}."

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd import __version__
 from checkpointd.daemon import paths
-from checkpointd.util import errors
+from checkpointd.util import codec, errors
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, DaemonError, StateError, UsageError
 from checkpointd.util.fs import short_socket_path
@@ -58,7 +58,7 @@ class ControlServer(Closing):
     """Serves the control socket from a dedicated thread, until close().
 
     `handlers` are called in that thread, one at a time, with the request's arguments as keywords. A handler returns a
-    JSON value within about a second; longer operations run in the background and report through `status`. A
+    value for util.codec within about a second; longer operations run in the background and report through `status`. A
     CheckpointdError from a handler is passed to the client.
     """
 
@@ -119,7 +119,7 @@ class ControlServer(Closing):
             return
         request = _receive(connection, MAX_REQUEST, time.monotonic() + REQUEST_TIMEOUT)
         try:
-            reply = json.dumps({"result": self._dispatch(request)})
+            reply = json.dumps({"result": codec.encode(self._dispatch(request))})
         except CheckpointdError as error:
             reply = json.dumps({"error": str(error), "exit_code": error.exit_code})
         except Exception:

@@ -8,10 +8,11 @@ import logging
 import time
 import traceback
 from collections import deque
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
 from checkpointd import __version__
 from checkpointd.daemon.history import utc
+from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class CrashReport:
     """
 
     def __init__(
-        self, path: Path, status: Callable[[], Mapping[str, Any]], traces: Callable[[], Mapping[str, EventTrace]]
+        self, path: Path, status: Callable[[], object], traces: Callable[[], Mapping[str, EventTrace]]
     ) -> None:
         self._path, self._status, self._traces = path, status, traces
 
@@ -66,7 +67,7 @@ class CrashReport:
         """Write the report. Thread-safe, and never raises, so that it cannot mask the original error."""
         try:
             lines = [f"checkpointd {__version__}, {utc(time.time())}", cause]
-            lines.append(f"status: {json.dumps(self._status(), default=str, indent=1)}")
+            lines.append(f"status: {json.dumps(codec.encode(self._status()), indent=1)}")
             for name, trace in self._traces().items():
                 lines += [f"\nlast events of {name}:", *trace.lines()]
             with self._path.open("w", encoding="utf-8") as file:

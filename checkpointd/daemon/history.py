@@ -38,14 +38,15 @@ CLOSE_TIMEOUT = 2.0  # s; how long a blocked disk may delay a daemon's exit
 class StateChange:
     """A history event: a guest's primary or secondary changed from the state `before` to `state`."""
 
-    role: str  # "primary" or "secondary"
-    guest: str  # its name; "": not known
-    uuid: str
-    before: str
-    state: str
-    reason: str
-    time: float = field(default_factory=time.time)  # s since 1970
+    role: str  # the daemon that recorded the event: `primary` or `secondary`
+    guest: str  # the guest's name; empty if unknown
+    uuid: str  # the guest's UUID
+    before: str  # the previous state
+    state: str  # the new state
+    reason: str  # why the state changed
+    time: float = field(default_factory=time.time)  # Unix time of the change
     news: bool = True  # False: a repetition that is not recorded, such as fencing that fails every second
+    code: str | None = None  # the stable code of the reason
 
     @property
     def name(self) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from prometheus_client import (
     CollectorRegistry,
@@ -26,6 +26,7 @@ from prometheus_client import (
 from prometheus_client.core import GaugeMetricFamily
 
 from checkpointd import __version__
+from checkpointd.daemon.status import INACTIVE_STATES, PROTECTED_STATES, ReplicaDiskStatus, ScrubStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -43,10 +44,7 @@ SECONDS = (
     *(5e-4, 1e-3, 2.5e-3, 5e-3, 1e-2, 2.5e-2, 5e-2, 0.1, 0.25, 0.5, 1.0, 2.5),
 )
 
-# States in which a guest is protected, and states in which it is not expected to be. Any other state is degraded.
-PROTECTED = frozenset({"protected", "standby"})
-NOT_EXPECTED = frozenset({"stopping", "stopped", "waiting", "ended", "invalidated"})
-
+NOT_EXPECTED = INACTIVE_STATES | {"stopping"}  # states in which a guest is not expected to be protected
 NS = 1e9  # nanoseconds in a second
 NEVER = math.nan  # value of a timestamp gauge whose event has not occurred; omitted from scrapes
 
@@ -97,7 +95,7 @@ class StateTimestamps:
 
     def state(self, state: str) -> None:
         current: Gauge | None = self._unprotected
-        if state in PROTECTED:
+        if state in PROTECTED_STATES:
             current = self._protected
         elif state in NOT_EXPECTED:
             current = None
@@ -365,10 +363,9 @@ class PrimaryMetrics(GuestMetrics):
     def disks_out_of_sync(self, nbytes: int) -> None:
         self._out_of_sync.set(nbytes)
 
-    def scrubbed(self, found: Mapping[str, int]) -> None:
-        """Note what a comparison of the guest's disks with the standby's has found, in MiB."""
-        self._differences.set(found["differences"])
-        self._damaged.set(found["damaged"] + found["unreadable"])
+    def scrubbed(self, scrub: ScrubStatus) -> None:
+        self._differences.set(scrub.differences)
+        self._damaged.set(scrub.damaged + scrub.unreadable)
 
     def acked(self, nanoseconds: int) -> None:
         """Count an epoch that was acked `nanoseconds` after it was staged."""
@@ -509,14 +506,13 @@ class ReplicaMetrics(GuestMetrics):
         """Count a part that was rejected because its delta base did not match."""
         self._delta_rejected.inc()
 
-    def disks(self, status: Mapping[str, Any] | None) -> None:
-        """Show how far the guest's disks are, by GuestDisks.status()."""
+    def disks(self, status: ReplicaDiskStatus | None) -> None:
         if status is not None:
-            self._disks_synced.set(status["epoch"] or 0)
-            self._disks_copied.set(status.get("copied_bytes") or 0)
-            self._disks_journal.set(status.get("journal_used") or 0)
-            self._undo_bytes.set(status.get("undo_log_bytes") or 0)
-            self._undo_overflowed.set(status.get("undo_log") == "overflowed" and status["state"] != "in-use")
+            self._disks_synced.set(status.epoch or 0)
+            self._disks_copied.set(status.resynced_bytes or 0)
+            self._disks_journal.set(status.journal_used or 0)
+            self._undo_bytes.set(status.undo_log_bytes or 0)
+            self._undo_overflowed.set(status.undo_log == "overflowed" and status.state != "in-use")
 
     def replica_bytes(self, size: int) -> None:
         self._replica.set(size)

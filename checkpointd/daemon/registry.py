@@ -27,13 +27,13 @@ _LARGEST = 65536  # bytes; a longer file is not an entry
 class DaemonEntry:
     """The registration of one daemon."""
 
-    role: str  # "primary" or "secondary"
+    role: str  # `primary` or `secondary`
     id: str  # unique within the role: the guest's UUID, or the control port
-    pid: int
-    start_time: int  # clock ticks since boot: field 22 of /proc/PID/stat
-    domid: int | None
-    http: str | None  # http://HOST:PORT of /metrics; None with --no-metrics
-    control_socket: str  # path of the Unix socket that accepts commands
+    pid: int  # its process ID
+    start_time: int  # when the process started, in clock ticks since boot (field 22 of /proc/PID/stat)
+    domid: int | None  # the guest's domain ID; only for a primary
+    http: str | None  # the base URL of its metrics, unless HTTP is disabled
+    control_socket: str  # the path of the Unix socket that accepts commands
 
 
 class Registration(Closing):

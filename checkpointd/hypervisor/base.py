@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from checkpointd.block.stall import Stall
     from checkpointd.block.tracking.tracker import Tracker
+    from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import FailoverRecord
@@ -367,17 +368,6 @@ class Replica(Protocol):
 
 class NoCompleteCheckpointError(HypervisorError):
     """An interrupted failover has left no domain that is known to hold the complete last acknowledged epoch."""
-
-
-@dataclass(frozen=True, slots=True)
-class WarmDomainStatus:
-    """The state of the paused domain that a Restorer keeps ready for a failover."""
-
-    sent_epoch: int | None = None  # the last epoch sent to the toolstack
-    applied_epoch: int | None = None  # the last epoch that the toolstack has applied
-    sent_bytes: int = 0  # of pages
-    alarm: Problem | None = None  # why there is no warm domain
-    problem: Problem | None = None  # see Restorer.problem()
 
 
 class Restorer(Protocol):

@@ -18,6 +18,7 @@ import checkpointd
 from checkpointd import native
 from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.command import check_executable
 from checkpointd.hypervisor.base import EndReason, UnsafeOptions
@@ -30,6 +31,7 @@ from checkpointd.net import shared_link
 from checkpointd.preflight.client import TIMEOUT, query_secondary
 from checkpointd.preflight.facts import DomainFacts, EngineFacts, Facts, PrimaryConfig
 from checkpointd.primary import main
+from checkpointd.util import codec
 from checkpointd.util.domain import identity_of
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
@@ -115,12 +117,11 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
 
 def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> EngineFacts:
     """Add what the guest's primary reports. Returns `engine` unchanged if no primary responds."""
-    with suppress(CheckpointdError):
+    with suppress(CheckpointdError, codec.CodecError):
         for entry in registry.running(run_dir):
             if (entry.role, entry.id, entry.domid) == ("primary", info.uuid, info.domid):
-                status = control.send_command(entry, "status")
-                problem = Problem("not-ready", status["not_ready"]) if status["not_ready"] else None
-                return replace(engine, pid=entry.pid, secondary=status.get("secondary"), problem=problem)
+                status = codec.decode(PrimaryStatus, control.send_command(entry, "status"), lenient=True)
+                return replace(engine, pid=entry.pid, secondary=status.secondary, problem=status.not_ready)
     return engine
 
 

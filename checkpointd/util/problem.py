@@ -9,7 +9,7 @@ from dataclasses import dataclass
 class Problem:
     """A reason or a fault. Code compares `code` and never the texts. "No problem" is None."""
 
-    code: str  # stable, in kebab case, such as "peer-unreachable"; scripts read it from `status --json`
+    code: str  # stable, in kebab case, such as "peer-unreachable"
     message: str  # complete sentences: what happened, and its consequence
     hint: str = ""  # complete sentences: what to do, with the command; "": no action is needed
 

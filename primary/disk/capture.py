@@ -18,6 +18,7 @@ from checkpointd.wire.resync_state import ResumePoint, Span
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.daemon.status import ScrubStatus
     from checkpointd.hypervisor.base import Disks
     from checkpointd.native import DigestKey
     from checkpointd.primary.disk.checksums import RegionComparer
@@ -190,7 +191,7 @@ class DiskCapture:
         return differing, sum(region in self._scrub.damaged for region in differing)
 
     @property
-    def scrubbed(self) -> dict[str, int]:
+    def scrubbed(self) -> ScrubStatus:
         """See Scrub.status()."""
         return self._scrub.status()
 

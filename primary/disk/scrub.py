@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from checkpointd.daemon.status import ScrubStatus
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 
 if TYPE_CHECKING:
@@ -128,11 +129,11 @@ class Scrub:
                 self._suspects[region] = Mismatch(now + RECHECK_DELAY, synced.closed)
             self._resynced[region] = 0
 
-    def status(self) -> dict[str, int]:
+    def status(self) -> ScrubStatus:
         """Return the counters for `checkpointd status`, in regions."""
-        return {
-            "compared": self.compared,
-            "differences": self.differences,
-            "damaged": len(self.damaged),
-            "unreadable": len(self.unreadable),
-        }
+        return ScrubStatus(
+            compared=self.compared,
+            differences=self.differences,
+            damaged=len(self.damaged),
+            unreadable=len(self.unreadable),
+        )

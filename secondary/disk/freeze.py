@@ -96,7 +96,7 @@ class VolumeFreezer:
         status = disks.status()
         if status is None or disks.synced is None:
             return Problem("no-consistent-replica", "The secondary has no consistent replica open on them.")
-        return {"token": freeze.token, "epoch": status["epoch"], "time": status["time"]}
+        return {"token": freeze.token, "epoch": status.epoch, "time": status.time}
 
     def renew(self, token: str) -> None:
         """Extend the lease of a freeze. Does nothing if it has ended."""

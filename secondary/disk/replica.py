@@ -13,10 +13,11 @@ from __future__ import annotations
 import logging
 import threading
 from contextlib import ExitStack, closing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from checkpointd.block.stall import PendingCalls
 from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
+from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import UndoFile, make_journal, open_exclusively
 from checkpointd.secondary.disk.records import split
@@ -255,25 +256,25 @@ class GuestDisks:
         synced = self.synced
         return synced.number if synced and synced.term == self._term and synced.number >= self._first else 0
 
-    def status(self) -> dict[str, Any] | None:
+    def status(self) -> ReplicaDiskStatus | None:
         """Return what `checkpointd status` shows of the guest's disks here; None: there are none."""
         store, left = self._store, self._stored
         if store is not None:
             copying = store.state is not DiskState.CONSISTENT
-            return {
-                "state": str(store.state),
-                "epoch": store.synced.number or None,
-                "time": store.time or None,
-                "bytes": sum(self._disks.values()),
-                "copied_bytes": self._resync_progress if copying else None,
-                "journal_used": store.fill,
-                "undo_log": str(store.undo),
-                "undo_log_bytes": store.undo_bytes,
-            }
+            return ReplicaDiskStatus(
+                state=str(store.state),
+                epoch=store.synced.number or None,
+                time=store.time or None,
+                bytes=sum(self._disks.values()),
+                resynced_bytes=self._resync_progress if copying else None,
+                journal_used=store.fill,
+                undo_log=str(store.undo),
+                undo_log_bytes=store.undo_bytes,
+            )
         if left is None:
             return None
         epoch, when = left.epoch.number or None, left.time or None
-        return {"state": str(left.state), "epoch": epoch, "time": when, "undo_log": str(left.undo)}
+        return ReplicaDiskStatus(state=str(left.state), epoch=epoch, time=when, undo_log=str(left.undo))
 
     @property
     def _resync_progress(self) -> int:

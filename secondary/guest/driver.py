@@ -11,7 +11,7 @@ import logging
 import time
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.ha.arbiter import RefusalCode
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
     from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import ReplicaMetrics
+    from checkpointd.daemon.status import ReplicaStatus
     from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.secondary.guest.context import DriverContext, ServerLink
     from checkpointd.secondary.replica.worker import ReplicaWorker
@@ -212,27 +213,22 @@ class GuestDriver:
             return machine.reason or machine.session.resync_reason
         return self._monitor.problem() if state is SecondaryState.STANDBY else None
 
-    def not_ready_text(self) -> str:
-        """Return not_ready() prefixed with the state, or an empty string."""
-        problem = self.not_ready()
-        return f"{self.state}: {problem}" if problem else ""
-
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ReplicaStatus:
         """Return a snapshot of this guest. Thread-safe."""
-        hello, suspect, no_fence = self._connections.hello, self.machine.suspect, self._monitor.fence_problem
-        return {
-            **self._reporter.status(hello, self._liveness.detector, self._clock()),
-            "not_ready": self.not_ready_text(),
-            "unverified": self._worker.unverified(hello.info) if hello and self.state in REPLICATING else [],
-            "replica_bytes": self._worker.nbytes,
-            "disks": self._worker.disks.status(),
-            "confirmable": self.machine.can_force,
-            "host_dir": str(self._context.failover_log.records.host_dir.absolute()),
-            "suspect": str(suspect) if suspect else None,
-            "no_fence": str(no_fence) if no_fence else None,
-            "alarm": str(self._alarm) if self._alarm else None,
-            "warm": self._worker.warm(),
-        }
+        hello = self._connections.hello
+        return replace(
+            self._reporter.status(hello, self._liveness.detector, self._clock()),
+            not_ready=self.not_ready(),
+            unverified=tuple(self._worker.unverified(hello.info)) if hello and self.state in REPLICATING else (),
+            replica_bytes=self._worker.nbytes,
+            disks=self._worker.disks.status(),
+            confirmable=self.machine.can_force,
+            host_dir=str(self._context.failover_log.records.host_dir.absolute()),
+            suspect=self.machine.suspect,
+            fence_problem=self._monitor.fence_problem,
+            alarm=self._alarm,
+            warm=self._worker.warm(),
+        )
 
     def _storage_stall(self) -> Problem | None:
         stall = self._worker.disks.stall

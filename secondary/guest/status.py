@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import StateChange, utc
+from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.secondary.machine import PROMOTED, SecondaryState
 from checkpointd.util.problem import Problem
 
@@ -73,33 +74,32 @@ class GuestReporter:
         """Why the guest is in its state."""
         return self._promotion or self._machine.reason
 
-    def status(self, hello: Hello | None, detector: FailureDetector | None, now: int) -> dict[str, Any]:
+    def status(self, hello: Hello | None, detector: FailureDetector | None, now: int) -> ReplicaStatus:
         """Return the guest's fields for `checkpointd status`. `now` is by the driver's clock."""
         machine, info = self._machine, hello.info if hello else None
         state = machine.state  # read once: another thread changes it
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
         idle_ns = detector.idle_for(now) if detector else 0
         reason = self.reason or (primary_stuck(idle_ns) if idle_ns else None)
-        return {
-            "uuid": self.uuid,
-            "domain": self.name or None,
-            "domid": info.domid if info else None,
-            "state": str(state),
-            "since": self.since if self._reported is state else time.time(),
-            "reason": str(reason or ""),
-            "reason_code": reason.code if reason else None,
-            "peer": self.address or None,
-            "epoch_age_ns": now - self.acked_ns if self.acked_ns and machine.committed and not over else None,
-            "interval_ns": hello.interval_ns if hello and not over else None,
-            "term": machine.term,
-            "session": f"{machine.session.number:#x}" if machine.session.number else None,
-            "acked_epoch": machine.session.acked or None,
-            "committed_epoch": machine.committed,
-            "uncommitted": len(machine.pending),
-            "ram_pages": info.ram_pages if info else None,
-            "silent_ns": detector.message_age(now) if detector else None,
-            "stalls": detector.stalls if detector else 0,
-        }
+        return ReplicaStatus(
+            uuid=self.uuid,
+            domain=self.name or None,
+            domid=info.domid if info else None,
+            state=str(state),
+            since=self.since if self._reported is state else time.time(),
+            reason=reason,
+            peer=self.address or None,
+            epoch_age_ns=now - self.acked_ns if self.acked_ns and machine.committed and not over else None,
+            interval_ns=hello.interval_ns if hello and not over else None,
+            term=machine.term,
+            session=f"{machine.session.number:#x}" if machine.session.number else None,
+            acked_epoch=machine.session.acked or None,
+            committed_epoch=machine.committed,
+            uncommitted=len(machine.pending),
+            ram_pages=info.ram_pages if info else None,
+            last_heartbeat_age_ns=detector.message_age(now) if detector else None,
+            stalls=detector.stalls if detector else 0,
+        )
 
     def report_change(self, before: SecondaryState, last_contact: float | None) -> StateChange:
         """Log and return the change from `before` to the current state. Retries of a failover are logged at DEBUG.
@@ -121,8 +121,8 @@ class GuestReporter:
             level = logging.DEBUG if repeated else logging.INFO
             why = f": {reason}" if reason else ""
             log.log(level, "%s: %s -> %s%s%s", self.label, before, state, why, runbook.advice(state))
-        text = str(reason or "")
-        return StateChange("secondary", self.name, self.uuid, before, state, text, self.since, news=not repeated)
+        text, code = str(reason or ""), reason.code if reason else None
+        return StateChange("secondary", self.name, self.uuid, before, state, text, self.since, not repeated, code)
 
     def _is_retry(self, state: SecondaryState, reason: Problem | None) -> bool:
         logged_at = self._failure_logged_at

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.arbiter import RefusalCode
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.block.superblock import EpochId
+    from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
@@ -87,10 +88,9 @@ class ReplicaWorker:
 
     # ------------------------------------------------------------ thread-safe
 
-    def warm(self) -> dict[str, object]:
+    def warm(self) -> WarmDomainStatus | None:
         """Return the status of the prepared domain."""
-        status = self._restorer.status()
-        return asdict(status) if status else {}
+        return self._restorer.status()
 
     @property
     def in_memory(self) -> bool:

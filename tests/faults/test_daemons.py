@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.admin.daemons import held_alone
+from checkpointd.admin.daemons import blocked_guests
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import ExporterMetrics
@@ -228,7 +228,7 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
     secondary.kill()
     assert site.view().buffering
     own = ExporterMetrics()
-    own.blocked_guests = lambda: [(g["domain"], g["uuid"]) for g in held_alone(site.rig.run_dir, [])]
+    own.blocked_guests = lambda: [(g.domain, g.uuid) for g in blocked_guests(site.rig.run_dir)]
     sample = f'checkpointd_output_blocked{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
     assert sample in own.text()
     assert "unprotected" in site.checkpointd(*standalone).stdout
@@ -270,7 +270,7 @@ def test_guest_shutdown_causes_no_failover(site: Site, verb: str, code: int) -> 
         found: dict[str, Any] = status_of(site.rig, secondary)["domains"][0]
         return found
 
-    until(lambda: domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "twice the heartbeat timeout")
+    until(lambda: domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "twice the heartbeat timeout")
     assert domain()["state"] == "invalidated"
     assert not EmbeddedHypervisor("secondary", site.rig.run_dir).domains()
 

@@ -119,7 +119,9 @@ def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
     engine = protected(pair.engine(store, standby))
 
     def found(what: str) -> int:
-        return int((engine.service.status()["disks"]["scrub"] or {}).get(what, 0))
+        disks = engine.service.status().disks
+        assert disks is not None
+        return int(getattr(disks.scrub, what)) if disks.scrub else 0
 
     def change() -> None:
         """Flip a bit in the sixth MiB of the secondary's volume."""

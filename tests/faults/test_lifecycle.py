@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.daemon.status import PrimaryStatus, unsafe_settings
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
@@ -50,7 +51,7 @@ def test_replica_dropped_by_secondary_makes_the_primary_resync(pair: Pair) -> No
 def test_status_without_an_output_buffer_reports_no_buffering(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EmbeddedOutput, "table", None)
     _, _, engine = pair.protected()
-    assert engine.service.status()["output_buffering"] is False
+    assert engine.service.status().output_buffering is False
 
 
 def test_dropped_output_raises_one_alarm_per_burst(
@@ -70,14 +71,14 @@ def test_dropped_output_raises_one_alarm_per_burst(
     assert raised == [1, 1, 1, 2]
     assert "dropped 3 packets of vif4.0" in caplog.text
     status = engine.service.status()
-    assert (status["output_dropped"], status["output_dropped_of"]) == (6, {"vif4.0": 6})
-    assert status["output_buffered_bytes"] == 900
+    assert (status.output_dropped, status.output_dropped_by_interface) == (6, {"vif4.0": 6})
+    assert status.output_buffered_bytes == 900
 
 
 def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     _, _, engine = pair.protected(interval=10_000 * MS)
     monkeypatch.setattr(EmbeddedOutput, "stats", lambda self: OutputStats(9, 600, 1000, 0, 0, buffering=True))
-    until(lambda: engine.service.status()["early_epochs"].get("output-full", 0) >= 2, "two early epochs")
+    until(lambda: engine.service.status().early_epochs.get("output-full", 0) >= 2, "two early epochs")
 
 
 def test_on_demand_epochs_with_constant_output_are_limited_to_the_interval(pair: Pair) -> None:
@@ -88,15 +89,15 @@ def test_on_demand_epochs_with_constant_output_are_limited_to_the_interval(pair:
     for _ in range(30):
         client.incr("key")  # each reply needs an epoch, and the next request follows immediately
     assert engine.epoch - first <= (time.monotonic() - start) / 0.05 + BURST_EPOCHS + 2
-    assert engine.service.status()["early_epochs"]["output-waits"] > 0
+    assert engine.service.status().early_epochs["output-waits"] > 0
 
 
 def test_status_lists_unsafe_options(pair: Pair) -> None:
     guest = pair.guest()
     standby = pair.standby(unsafe_no_fencing=True, unsafe_untested_xen=True)
     engine = pair.engine(guest, standby, unsafe_disk=True, unsafe_output=True)
-    assert engine.service.status()["unsafe"] == ["--unsafe-disk", "--unsafe-output"]
-    assert standby.service.status()["unsafe"] == ["--unsafe-untested-xen", "--unsafe-no-fencing"]
+    assert engine.service.status().unsafe == unsafe_settings(["--unsafe-disk", "--unsafe-output"])
+    assert standby.service.status().unsafe == unsafe_settings(["--unsafe-untested-xen", "--unsafe-no-fencing"])
 
 
 def assert_new_engine_syncs(pair: Pair, guest: Guest, standby: Standby) -> None:
@@ -292,7 +293,7 @@ def test_adaptive_interval_converges_to_its_target(pair: Pair, target: dict[str,
     """The interval starts at 100 ms. It falls until pauses take 20% of the time, or rises to the allowed latency."""
     guest, standby, engine = pair.protected("dirty:64@20", interval=None, **target)
     least, most = (0, 50 * MS) if "max_overhead" in target else (200 * MS, 1000 * MS)
-    until(lambda: least <= engine.service.status()["interval_ns"] <= most, "an interval within the target range")
+    until(lambda: least <= (engine.service.status().interval_ns or 0) <= most, "an interval within the target range")
     engine.committed()
     assert standby.replica(guest).equal
 
@@ -482,7 +483,7 @@ def test_status_before_protected_is_announced_shows_no_stale_duration(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop performs the instructions of a new state before it announces the state. `status` may run in between."""
-    seen: list[tuple[float, dict[str, Any]]] = []
+    seen: list[tuple[float, PrimaryStatus]] = []
     announce = service.PrimaryService._publish_state
 
     def status_first(engine: service.PrimaryService, before: Any) -> None:
@@ -491,5 +492,5 @@ def test_status_before_protected_is_announced_shows_no_stale_duration(
 
     monkeypatch.setattr(service.PrimaryService, "_publish_state", status_first)
     pair.engine(pair.guest(), pair.standby())
-    until(lambda: any(status["state"] == "protected" for _, status in seen), "protection")
-    assert all(status["since"] >= now for now, status in seen)
+    until(lambda: any(status.state == "protected" for _, status in seen), "protection")
+    assert all(status.since >= now for now, status in seen)

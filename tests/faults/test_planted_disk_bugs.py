@@ -157,7 +157,7 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
         )
 
     def in_resync() -> bool:
-        return (disks.status() or {}).get("state") != "consistent"
+        return getattr(disks.status(), "state", None) != "consistent"
 
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.write_log
@@ -174,5 +174,5 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
 
 
 def _has_no_replica(standby: Standby, guest: Guest) -> bool:
-    timed_out = standby.driver(guest).status()["reason_code"] in ("peer-timeout", "sync-interrupted")
+    timed_out = getattr(standby.driver(guest).status().reason, "code", None) in ("peer-timeout", "sync-interrupted")
     return timed_out and standby.state(guest) == "syncing"

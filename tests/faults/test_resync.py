@@ -156,9 +156,9 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     standby = pair.standby(**OPTIONS)
 
     def reports(state: str, *, alert: bool) -> bool:
-        disks = standby.driver(guest).status()["disks"] or {}
+        disks = standby.driver(guest).status().disks
         overflowed = value_of(standby.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid)
-        return (disks.get("state"), overflowed) == (state, alert)
+        return (disks and disks.state, overflowed) == (state, alert)
 
     until(lambda: reports("inconsistent", alert=overflow), "the state that the previous process has left")
     with recover(host_dir, guest.info.uuid, {DISK: volume}) as recovered:

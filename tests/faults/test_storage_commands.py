@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from checkpointd.admin.daemons import gather
+from checkpointd.admin.daemons import guests_of, query_all
 from checkpointd.block import resize
 from checkpointd.cli import disk_online as storage
 from checkpointd.cli.main import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.demo.rig import Rig
+from checkpointd.util import codec
 from checkpointd.util.errors import StateError, VolumeSizeError
 from tests.support.processes import until
 
@@ -41,7 +42,7 @@ class Site:
         until(lambda: self.status().get("state") == "protected" and self.status()["secondary_volumes"], "protection")
 
     def status(self) -> dict[str, Any]:
-        found = (guest for daemon in gather(self.rig.run_dir) for guest in daemon["domains"])
+        found = (codec.encode(guest) for guest in guests_of(query_all(self.rig.run_dir)))
         return next((guest for guest in found if guest.get("role") == "primary"), {})
 
     def volume(self, side: str) -> Path:

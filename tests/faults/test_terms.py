@@ -94,7 +94,7 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
 
 def test_status_with_fencing_disabled_lists_the_unsafe_option(installation: Installation) -> None:
     installation.start_secondary("--unsafe-no-fencing")
-    assert any("no-fencing" in text for text in installation.rig.status("secondary")["unsafe"])
+    assert any(problem["code"] == "unsafe-no-fencing" for problem in installation.rig.status("secondary")["unsafe"])
 
 
 def test_secondary_without_a_session_never_fails_over(installation: Installation) -> None:

@@ -82,7 +82,7 @@ def test_check_passes_and_leaves_no_state(pair: Pair, guest: Guest, standby: Sta
     assert not refused(results), results
     assert exit_code(results) == 0
     assert {"domain", "ports", "versions", "peer memory", "clock"} <= {result.name for result in results}
-    assert standby.service.status()["domains"] == []  # no session, no domain
+    assert standby.service.status().domains == ()  # no session, no domain
     view = toolstack.query(guest.info)
     assert not view.engine
     assert not view.buffering

@@ -40,7 +40,7 @@ def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> N
     first.committed()
     first.service._events.put(RuntimeError("the engine dies"))
     first.thread.join()
-    assert first.service.status()["role"] == "primary"  # the HTTP thread stops later, and may still call this
+    assert first.service.status().role == "primary"  # the HTTP thread stops later, and may still call this
     first.stop()
     second = pair.engine(guest, standby)
     second.wait("protected")

@@ -16,6 +16,7 @@ from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
+from tests.support.status import problem_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -130,7 +131,9 @@ def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
         data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1000, 5) for half in (0, 1))
         engine.send(engine.frames(5, {}, part=part, final=False, writes=data))
         engine.wait(m.Ack, part + 1)
-    assert "more in one epoch than the journal holds" in lab.secondary.wait_state(SecondaryState.SYNCING)["reason"]
+    assert "more in one epoch than the journal holds" in problem_text(
+        lab.secondary.wait_state(SecondaryState.SYNCING)["reason"]
+    )
     engine.send(engine.frames(5, {1: 5}, part=3))
     engine.wait(m.Committed)
     lab.secondary.wait_state(SecondaryState.STANDBY)

@@ -25,6 +25,7 @@ from checkpointd.wire import messages as m
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, PEER_TIMEOUT_NS, TAIL, SecondaryLab, page_of
+from tests.support.status import problem_text
 
 
 def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:
@@ -66,7 +67,7 @@ def test_promoted_guest_gone_is_ended_also_after_restart(lab: SecondaryLab, monk
     lab.engine().protect().close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     lab.secondary.hypervisor.started.clear()
-    assert "no longer runs here" in lab.secondary.wait_state(SecondaryState.ENDED)["reason"]
+    assert "no longer runs here" in problem_text(lab.secondary.wait_state(SecondaryState.ENDED)["reason"])
     lab.restart_secondary()
     lab.secondary.wait_state(SecondaryState.ENDED)
 
@@ -112,7 +113,7 @@ def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) ->
     engine = lab.engine().protect()
     engine.close()
     domain = lab.secondary.wait_state(SecondaryState.FAILED)
-    assert "pull its plug" in domain["reason"]
+    assert "pull its plug" in problem_text(domain["reason"])
     assert lab.secondary.service.not_ready()
     back = lab.engine(resume=True)
     welcome = back.wait(m.HelloAck)
@@ -221,7 +222,7 @@ def test_stop_with_unstartable_fenced_guest_delays_exit(
     assert str(start_error) in logged
     assert "To drop this copy, run `checkpointd discard GUEST`" in logged
     assert lab.secondary.records.load(INFO.uuid).failover is not None
-    assert lab.secondary.service.status()["stopping"]
+    assert lab.secondary.service.status().stopping
     hypervisor.start_error = None
     until(lambda: not lives(), "the end")
     ((info, memory, _),) = hypervisor.started
@@ -231,12 +232,12 @@ def test_stop_with_unstartable_fenced_guest_delays_exit(
 def test_missing_fence_is_reported_at_session_start(lab: SecondaryLab) -> None:
     lab.restart_secondary(own_fence=True)
     engine = lab.engine().protect()
-    until(lambda: lab.secondary.domain()["no_fence"], "the fence check")
+    until(lambda: lab.secondary.domain()["fence_problem"], "the fence check")
     domain = lab.secondary.domain()
-    assert "No fence is configured for g on 127.0.0.1. Set --fence-command" in domain["no_fence"]
-    assert domain["no_fence"] in domain["alarm"]
+    assert "No fence is configured for g on 127.0.0.1. Set --fence-command" in problem_text(domain["fence_problem"])
+    assert problem_text(domain["fence_problem"]) in problem_text(domain["alarm"])
     engine.close()
-    assert "--fence-command" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
+    assert "--fence-command" in problem_text(lab.secondary.wait_state(SecondaryState.FAILED)["reason"])
     lab.engine(resume=True).wait(m.HelloAck)  # otherwise the secondary would not exit: it may have the only copy
 
 
@@ -261,7 +262,7 @@ def test_missing_failover_requirement_is_reported_in_advance(
     for component in (lab.secondary.fence, lab.secondary.hypervisor):
         component.problem = "the command is gone"
         until(lambda: "the command is gone" in str(lab.secondary.service.not_ready()), "that it is not ready")
-        until(lambda: "the command is gone" in lab.secondary.domain()["alarm"], "the alarm")
+        until(lambda: "the command is gone" in problem_text(lab.secondary.domain()["alarm"]), "the alarm")
         component.problem = ""
         until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
     with monkeypatch.context() as full:
@@ -277,7 +278,7 @@ def test_fence_check_runs_at_session_start_and_each_minute(lab: SecondaryLab, tm
     lab.restart_secondary(own_fence=True, fence_command=("/bin/false",), fence_check=check)
     engine = lab.engine()
     engine.wait(m.HelloAck)
-    until(lambda: "no route to its IPMI" in str(lab.secondary.domain()["alarm"]), "the alarm")
+    until(lambda: "no route to its IPMI" in problem_text(lab.secondary.domain()["alarm"]), "the alarm")
     engine.protect()
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: "no route to its IPMI" in str(lab.secondary.service.not_ready()), "that it is not ready")
@@ -300,7 +301,7 @@ def no_space(*_: object, **__: object) -> None:
 def test_fence_command_success_promotes_guest(lab: SecondaryLab) -> None:
     lab.restart_secondary(own_fence=True, fence_command=("/bin/echo", "outlet 4 is off"))
     engine = lab.engine().protect()
-    assert lab.secondary.domain()["no_fence"] is None
+    assert lab.secondary.domain()["fence_problem"] is None
     engine.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
@@ -344,7 +345,9 @@ def test_unreachable_engine_with_live_neighbour_does_not_get_host_fenced(lab: Se
     other.protect()
     engine.protect()
     engine.close()
-    assert "engines of other guests there" in lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
+    assert "engines of other guests there" in problem_text(
+        lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
+    )
     assert "fence" not in lab.secondary.fence.calls
     other.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -390,7 +393,9 @@ def test_fence_command_with_live_neighbour_is_not_run(lab: SecondaryLab, beside:
 
 
 def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, beside: Path) -> None:
-    assert "`checkpointd failover GUEST --force`" in lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
+    assert "`checkpointd failover GUEST --force`" in problem_text(
+        lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
+    )
     until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
     lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -402,14 +407,14 @@ def test_supervisor_reports_running_guest_waits_indefinitely(lab: SecondaryLab) 
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         domain = lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
-        assert "the guest is released; engine 4711 died" in domain["reason"]
+        assert "the guest is released; engine 4711 died" in problem_text(domain["reason"])
         keep_reporting(supervisor, 2 * PEER_TIMEOUT_NS / 1e9)
         assert lab.secondary.domain()["state"] == SecondaryState.ENGINE_LOST
         lab.engine(session=8).protect(2)
         lab.secondary.wait_state(SecondaryState.STANDBY)
         supervisor.send(LOST)  # of the old session: dropped
     dropped = lab.secondary.service.status
-    until(lambda: dropped()["dropped"].get("ENGINE_LOST"), "the old session's message")
+    until(lambda: dropped().dropped.get("ENGINE_LOST"), "the old session's message")
     assert lab.secondary.domain()["state"] == SecondaryState.STANDBY
     assert lab.secondary.fence.calls == []
 
@@ -429,7 +434,7 @@ def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         keep_reporting(supervisor, 1 + PEER_TIMEOUT_NS / 1e9)  # reported in whole seconds
-    assert "may have run there for" in lab.secondary.wait_state(SecondaryState.FAILED)["reason"]
+    assert "may have run there for" in problem_text(lab.secondary.wait_state(SecondaryState.FAILED)["reason"])
     until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
@@ -448,9 +453,9 @@ def test_suspect_replica_is_reported_and_waits_for_override(
     machine = lab.secondary.service._drivers[INFO.uuid].machine
     lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the planted bug
     lab.secondary.fence.result = FenceResult(True, "it is off")
-    until(lambda: "may be corrupt" in lab.secondary.domain()["reason"], "what is wrong")
+    until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
     assert "these last events in the bug report" in caplog.text
-    assert "epochs [9] wait for their commit" in lab.secondary.domain()["suspect"]
+    assert "epochs [9] wait for their commit" in problem_text(lab.secondary.domain()["suspect"])
     lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
@@ -467,7 +472,7 @@ def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypa
         service._drivers[INFO.uuid].machine.pending.append(9)
 
     service._server.post(confirm_and_err)
-    until(lambda: "may be corrupt" in lab.secondary.domain()["reason"], "what is wrong")
+    until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
     service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
@@ -492,13 +497,13 @@ def test_supervisor_of_guest_migrated_back_is_not_refused(lab: SecondaryLab, res
         lab.restart_secondary()
     lab.secondary.hypervisor.started.clear()  # it was migrated back
     with closing(lab.supervisor(session=8)) as supervisor:  # of its new engine, killed before it was answered
-        before = lab.secondary.service.status()["dropped"]
+        before = lab.secondary.service.status().dropped
         replies: list[m.Message] = []
 
         def came() -> bool:
             supervisor.send(LOST)  # repeated, because messages before the connection is up are lost
             replies.extend(supervisor.receive())
-            return bool(replies or lab.secondary.service.status()["dropped"] != before)
+            return bool(replies or lab.secondary.service.status().dropped != before)
 
         until(came, "the supervisor's message")
         assert replies == []
@@ -533,7 +538,7 @@ def test_invalidated_replica_is_never_promoted(lab: SecondaryLab, message: m.Inv
     assert engine.control.send(message)
     engine.wait(m.Invalidated)
     engine.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
+    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
     assert lab.secondary.domain()["state"] == SecondaryState.INVALIDATED
     assert lab.secondary.fence.calls == []
     kept = sorted(path.name for path in (lab.directory / "keep").iterdir())

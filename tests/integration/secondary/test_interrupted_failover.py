@@ -22,6 +22,7 @@ from checkpointd.demo.ports import free_port
 from checkpointd.ha.ownership import Side
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryState
+from checkpointd.util import codec
 from checkpointd.wire import messages as m
 from checkpointd.wire.keys import loopback_pair
 from checkpointd.wire.sockets import new_context
@@ -33,6 +34,7 @@ from tests.support.processes import TIMEOUT, until
 from tests.support.rigs import xen_secondary
 from tests.support.rigs.secondary import LIMIT_S, ScriptedEngine
 from tests.support.rigs.xen_secondary import XenSecondary
+from tests.support.status import problem_text
 
 EPOCH = 2  # the last acked one
 
@@ -111,7 +113,7 @@ def wait_alarm(secondary: XenSecondary, state: SecondaryState) -> dict[str, Any]
     """The guest's status once it is in this state and an alarm was raised."""
 
     def domain() -> dict[str, Any]:
-        return next((d for d in secondary.service.status()["domains"] if d["uuid"] == UUID), {})
+        return next((codec.encode(d) for d in secondary.service.status().domains if d.uuid == UUID), {})
 
     until(lambda: domain().get("state") == state and domain()["alarm"], f"state {state}")
     return domain()
@@ -148,16 +150,16 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
     assert (record.owner, record.promoted) == (Side.PEER, False)
     with scene.restarted() as secondary:
         domain = wait_alarm(secondary, SecondaryState.FAILOVER_INTERRUPTED)
-        assert f"Epoch {EPOCH}" in domain["reason"]
-        assert "Start the guest on 127.0.0.1" in domain["alarm"]
+        assert f"Epoch {EPOCH}" in problem_text(domain["reason"])
+        assert "Start the guest on 127.0.0.1" in problem_text(domain["alarm"])
         (why,) = secondary.service.not_ready()
         assert why == f"guest ({UUID}): failover-interrupted: {domain['reason']}"
-        assert domain["reason_code"] == "failover-interrupted"
+        assert domain["reason"]["code"] == "failover-interrupted"
         assert scene.pauses != 0
         back = scene.engine(8)
         try:
             back.wait(m.HelloAck)
-            assert secondary.service.status()["domains"][0]["state"] == SecondaryState.SYNCING
+            assert secondary.service.status().domains[0].state == SecondaryState.SYNCING
             back.protect(5)
             until(lambda: not secondary.service.not_ready(), "ready")
             assert back.control.send(m.Invalidate("stopped"))  # otherwise closing the engine would cause a failover
@@ -166,7 +168,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
             back.close()
             assert scene.fences() == (point != "secondary.fencing")
     with scene.restarted() as secondary:
-        assert secondary.service.status()["domains"] == [], "it is over"
+        assert secondary.service.status().domains == (), "it is over"
 
 
 @pytest.mark.parametrize("point", ["secondary.after-term", "secondary.before-start"])
@@ -239,7 +241,7 @@ def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -
     scene.xen.destroy(gone.domid, LIMIT_S)
     with scene.restarted() as secondary:
         domain = wait_alarm(secondary, SecondaryState.FAILED)
-        assert "has since terminated or migrated" in domain["reason"]
+        assert "has since terminated or migrated" in problem_text(domain["reason"])
         assert scene.xen.get(UUID) is None
         assert secondary.service.not_ready()
 
@@ -276,8 +278,8 @@ def test_crash_with_complete_epoch_next_process_runs_guest(scene: Scene, point: 
         refused_as(scene, "term")
         assert scene.fences() == 1
     with scene.restarted() as secondary:
-        (domain,) = secondary.service.status()["domains"]
-        assert (domain["state"], domain["alarm"]) == (SecondaryState.ACTIVE, None)
+        (status,) = secondary.service.status().domains
+        assert (status.state, status.alarm) == (SecondaryState.ACTIVE, None)
     assert scene.pauses == 0
 
 

@@ -26,6 +26,7 @@ from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
 from tests.support.fakes.scripts import script
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, PEER_TIMEOUT_NS, SecondaryLab
+from tests.support.status import problem_text
 
 
 def test_audit_mismatch_requests_resync(lab: SecondaryLab) -> None:
@@ -151,7 +152,7 @@ def test_garbage_frame_suspends_session(lab: SecondaryLab) -> None:
     assert bulk._socket is not None
     bulk._socket.send(bytes(HEADER_BYTES))
     until(lambda: lab.secondary.domain()["alarm"], "an alarm")
-    assert "magic" in lab.secondary.domain()["alarm"]
+    assert "magic" in problem_text(lab.secondary.domain()["alarm"])
 
 
 def test_hello_other_hypervisor_is_refused(lab: SecondaryLab) -> None:
@@ -160,7 +161,7 @@ def test_hello_other_hypervisor_is_refused(lab: SecondaryLab) -> None:
     refused = engine.wait(m.Refused)
     assert refused.code == "hypervisor"
     assert "The guest needs the hypervisor xen" in refused.text
-    assert lab.secondary.service.status()["domains"] == []
+    assert lab.secondary.service.status().domains == ()
 
 
 @pytest.mark.parametrize(
@@ -180,7 +181,7 @@ def test_restarted_guest_is_not_rolled_back_to_old_replica(lab: SecondaryLab, ne
     welcome = again.wait(m.HelloAck)
     assert (welcome.replica_epoch, welcome.has_image) == (None, False)
     again.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
+    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
     assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
     assert "fence" not in lab.secondary.fence.calls
 
@@ -200,7 +201,7 @@ def test_clone_of_guest_on_secondary_host_is_refused(lab: SecondaryLab) -> None:
     refused = lab.engine().wait(m.Refused)
     assert refused.code == "hypervisor"
     assert "already runs on the secondary's host" in refused.text
-    assert lab.secondary.service.status()["domains"] == []
+    assert lab.secondary.service.status().domains == ()
 
 
 def test_lost_frames_are_requested(lab: SecondaryLab) -> None:
@@ -252,12 +253,12 @@ def test_sync_too_large_for_overlay_drops_replica_and_continues(lab: SecondaryLa
         engine.send(engine.frames(2, pages, part=part, final=False))
         engine.wait(m.Ack, 2 + part)
     assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
-    assert "--receive-buffer" in lab.secondary.domain()["alarm"]
+    assert "--receive-buffer" in problem_text(lab.secondary.domain()["alarm"])
     assert lab.secondary.service.not_ready()
     engine.send(engine.frames(2, {900: 9}, part=3))
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
-    assert lab.secondary.service.status()["epoch_memory_used"] == 0
+    assert lab.secondary.service.status().receive_buffer_used == 0
     engine.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     ((_, memory, _),) = lab.secondary.hypervisor.started
@@ -300,14 +301,14 @@ def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, m
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     assert trying.wait(LIMIT_S)
     engine.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > PEER_TIMEOUT_NS // 4, "its last message")
+    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > PEER_TIMEOUT_NS // 4, "its last message")
     proceed.set()
     until(
         lambda: lab.secondary.domain()["state"] in (SecondaryState.ACTIVE, SecondaryState.SYNCING),
         "what becomes of the replica",
     )
     assert lab.secondary.domain()["state"] == SecondaryState.ACTIVE
-    until(lambda: lab.secondary.service.status()["epoch_memory_used"] == 0, "memory given back")
+    until(lambda: lab.secondary.service.status().receive_buffer_used == 0, "memory given back")
 
 
 def test_concurrent_syncs_share_receive_buffer_in_order(lab: SecondaryLab) -> None:
@@ -318,7 +319,7 @@ def test_concurrent_syncs_share_receive_buffer_in_order(lab: SecondaryLab) -> No
     first.wait(m.HelloAck)
     second.wait(m.HelloAck)
     first.send(frames[:1])
-    until(lambda: lab.secondary.service.status()["epoch_memory_used"], "its pages")
+    until(lambda: lab.secondary.service.status().receive_buffer_used, "its pages")
     second.send(second.frames(1, pages, final=False))
     assert second.wait(m.Missing).ranges == (), "not now"
     first.send(frames[1:])
@@ -350,7 +351,7 @@ def test_guest_limit_closes_obsolete_drivers(lab: SecondaryLab, monkeypatch: pyt
         guest.wait(m.Invalidated)
         guest.close()
         until(lambda info=info: lab.secondary.service._drivers[info.uuid].is_obsolete, "the timeout")  # type: ignore[misc]  # a lambda's default
-    assert len(lab.secondary.service.status()["domains"]) <= 2
+    assert len(lab.secondary.service.status().domains) <= 2
 
 
 def test_close_error_of_one_guest_still_closes_others(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -381,7 +382,7 @@ def test_bad_frame_suspends_only_its_session_and_keeps_replica(lab: SecondaryLab
     (header, payload), *rest = engine.frames(2, {1: 5})
     engine.send([(header, payload[:-1] + b"\0"), *rest])
     until(lambda: lab.secondary.domain()["alarm"], "an alarm")
-    assert "digest" in lab.secondary.domain()["alarm"]
+    assert "digest" in problem_text(lab.secondary.domain()["alarm"])
     other.protect(2)
     assert lab.secondary.domain()["committed_epoch"] == 1
     engine.close()  # otherwise it would receive half of the replies, which go to the last sender
@@ -401,7 +402,7 @@ def test_restarted_secondary_acks_nothing_of_old_session(lab: SecondaryLab) -> N
     back.wait(m.ResyncRequest)
     assert not any(isinstance(got, m.Ack) for got in back.got)
     back.close()
-    until(lambda: lab.secondary.domain()["silent_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
+    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
     assert lab.secondary.fence.calls == []
 
 

@@ -20,6 +20,7 @@ from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
+from tests.support.status import problem_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -96,7 +97,7 @@ def test_volume_changed_during_session_drops_the_replica(lab: SecondaryLab, volu
     engine = protect(lab)
     CHANGES[change](volume)
     assert str(volume) in engine.wait(m.ResyncRequest).reason
-    assert str(volume) in lab.secondary.domain()["not_ready"]
+    assert str(volume) in problem_text(lab.secondary.domain()["not_ready"])
     engine.close()
     lab.secondary.close()
     assert not lab.secondary.hypervisor.started
@@ -115,7 +116,10 @@ def test_volume_changed_just_before_failover_fences_nothing(
     engine = protect(lab)
     CHANGES[change](volume)
     engine.close()
-    until(lambda: "not fenced" in (reason := lab.secondary.domain()["reason"]) and str(volume) in reason, "a refusal")
+    until(
+        lambda: "not fenced" in (reason := problem_text(lab.secondary.domain()["reason"])) and str(volume) in reason,
+        "a refusal",
+    )
     assert not lab.secondary.hypervisor.started
 
 
@@ -127,7 +131,7 @@ def test_forced_failover_from_changed_volume_is_refused(
     engine = protect(lab)
     CHANGES[change](volume)
     engine.close()
-    until(lambda: str(volume) in lab.secondary.domain()["reason"], "a refusal")
+    until(lambda: str(volume) in problem_text(lab.secondary.domain()["reason"]), "a refusal")
     with pytest.raises(VolumeError, match=f"{volume}.*checkpointd discard {INFO.uuid}"):
         lab.secondary.service.failover(INFO.uuid)
 
@@ -141,7 +145,7 @@ def test_volume_replaced_after_fence_starts_only_once_it_is_back(
     original = volume.rename(f"{volume}.original")
     shutil.copy(original, volume)
     engine.close()
-    until(lambda: "was replaced" in lab.secondary.domain()["reason"], "a refusal")
+    until(lambda: "was replaced" in problem_text(lab.secondary.domain()["reason"]), "a refusal")
     assert not lab.secondary.hypervisor.started
     original.replace(volume)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -205,10 +209,10 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
     with hanging(monkeypatch, volume):
         commit(engine, 3, written(0, 0, Y, 3))
         await_echo(engine, lambda echo: echo.stalled)
-        assert f"I/O to {volume} has hung" in lab.secondary.domain()["not_ready"]
+        assert f"I/O to {volume} has hung" in problem_text(lab.secondary.domain()["not_ready"])
         commit(engine, 4, written(0, 512, Y, 4))
         engine.close()
-        until(lambda: "not fenced" in lab.secondary.domain()["reason"], "a postponed fence")
+        until(lambda: "not fenced" in problem_text(lab.secondary.domain()["reason"]), "a postponed fence")
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert volume.read_bytes()[:1024] == 2 * Y
 

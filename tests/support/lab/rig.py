@@ -206,7 +206,7 @@ class Rig(Closing):
     def warm(self) -> None:
         """Wait until xl on host b has applied an epoch, after which the paused domain always exists."""
         deadline = time.monotonic() + PROTECT_LIMIT
-        while self.domain(self.b, "secondary")["warm"]["applied_epoch"] is None:
+        while (self.domain(self.b, "secondary")["warm"] or {}).get("applied_epoch") is None:
             assert time.monotonic() < deadline, "xl has applied no epoch"
             time.sleep(STATUS_EVERY)
 

@@ -233,7 +233,7 @@ def wait_failover(installation: Installation) -> FailoverEpochs | None:
     def settled() -> bool:
         status = installation.secondary_status()
         return status.get("state") == "active" or (
-            status.get("state") == "syncing" and status["reason_code"] == "sync-interrupted"
+            status.get("state") == "syncing" and (status["reason"] or {}).get("code") == "sync-interrupted"
         )
 
     try:

@@ -289,7 +289,7 @@ class Standby:
         )
 
     def alarm(self, guest: Guest) -> str:
-        return str(self.driver(guest).status()["alarm"] or "")
+        return str(self.driver(guest).status().alarm or "")
 
     def volume(self, guest: Guest) -> Path:
         """The file that holds the guest's disk on the secondary."""

@@ -28,7 +28,7 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
-from checkpointd.util import failpoints
+from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
@@ -191,9 +191,9 @@ class SecondaryRig:
             self.failures.append(error)
 
     def domain(self, info: DomainInfo = INFO) -> dict[str, Any]:
-        for domain in self.service.status()["domains"]:
-            if domain["uuid"] == info.uuid:
-                return cast("dict[str, Any]", domain)
+        for domain in self.service.status().domains:
+            if domain.uuid == info.uuid:
+                return cast("dict[str, Any]", codec.encode(domain))
         return {"state": "none"}
 
     def wait_state(self, state: SecondaryState, info: DomainInfo = INFO) -> dict[str, Any]:

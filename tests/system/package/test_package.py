@@ -32,7 +32,7 @@ MARK = "\n\nimport checkpointd as _package  # noqa\n\n_package.LATER  # noqa: B0
 COMPLETE = """
 . /usr/share/bash-completion/completions/checkpointd
 ask() { COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _shtab_checkpointd; echo "${COMPREPLY[@]}"; }
-ask checkpointd primary --standby-l
+ask checkpointd primary --on-peer
 ask checkpointd sta
 ask checkpointd keys tr
 """

@@ -208,7 +208,7 @@ def test_unreplicated_writable_disk_needs_the_unsafe_option(rig: Rig) -> None:
     assert "--unsafe-disk" in refused.read_log()
     allowed = rig.primary(running, "--unsafe-disk", name="allowed")
     document = rig.protected(running, allowed)
-    assert any("disk" in text for text in document["unsafe"]), document
+    assert any("disk" in problem["code"] for problem in document["unsafe"]), document
     rig.check_runs_on_a(running)
 
 
@@ -220,7 +220,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(rig: Rig) -
     running = rig.create(IDLE)
     secondary = rig.secondary(fence=False)
     rig.protected(running, rig.primary(running))
-    assert rig.domain(rig.b, "secondary")["no_fence"]
+    assert rig.domain(rig.b, "secondary")["fence_problem"]
     rig.a.pull_plug()
     rig.check_not_started_on_b(running)
     assert secondary.alive()

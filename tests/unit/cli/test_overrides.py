@@ -26,12 +26,12 @@ WAITS = {
     "uuid": WEB,
     "domain": "web",
     "state": "failed",
+    "since": 0,
     "confirmable": True,
     "peer": "192.0.2.1",
     "committed_epoch": 7,
     "epoch_age_ns": 9_000_000_000,
-    "silent_ns": 8_000_000_000,
-    "suspect": None,
+    "last_heartbeat_age_ns": 8_000_000_000,
 }
 SERVED = WAITS | {"confirmable": False, "state": "standby"}
 
@@ -40,28 +40,28 @@ class Shell(OwnedHost):
     def __init__(self, directory: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]) -> None:
         super().__init__(directory)
         self._stack, self._capsys = stack, capsys
-        self.orders: list[tuple[str, bool | None, Side | None]] = []  # command, `replica`, and the owner at that time
+        self.commands: list[tuple[str, bool | None, Side | None]] = []  # command, `replica`, and the owner at that time
         self.refuses = False
         self.output = ""
 
     def daemon(self, role: str, *domains: dict[str, Any]) -> None:
-        def order(command: str, guest: str, reason: str = "", replica: bool | None = None) -> int:
+        def handle(command: str, guest: str, reason: str = "", replica: bool | None = None) -> int:
             assert guest == WEB
             if self.refuses:
                 raise OwnershipError("it is in use")
-            self.orders.append((command, replica, self.record.owner))
+            self.commands.append((command, replica, self.record.owner))
             return 8_000_000_000
 
         listed = [domain | {"host_dir": str(self.state_dir)} for domain in domains]
         handlers: dict[str, Callable[..., Any]] = {
             "status": lambda: {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"unsafe": []},
-            **{command: partial(order, command) for command in ("failover", "release", "standalone")},
+            **{command: partial(handle, command) for command in ("failover", "release", "standalone")},
         }
         server = self._stack.enter_context(ControlServer(self.state_dir, f"{role}-1", handlers))
         self.register(role, str(server.path))
 
-    def register(self, role: str, orders: str) -> None:
-        self._stack.enter_context(Registration(self.state_dir, role, "1", domid=None, http=None, control_socket=orders))
+    def register(self, role: str, socket: str) -> None:
+        self._stack.enter_context(Registration(self.state_dir, role, "1", domid=None, http=None, control_socket=socket))
 
     def run(self, *argv: str) -> int:
         code = main.main([*argv, "--run-dir", str(self.state_dir), "--state-dir", str(self.state_dir)])
@@ -83,14 +83,14 @@ def test_override_waiting_daemon_gets_the_command_only_with_force(
     shell: Shell, command: str, role: str, guest: str
 ) -> None:
     shell.daemon(role, WAITS)
-    assert (shell.run(command, guest), shell.orders) == (UsageError.exit_code, [])
+    assert (shell.run(command, guest), shell.commands) == (UsageError.exit_code, [])
     assert shell.run(command, guest, "--force") == 0
-    assert [order[0] for order in shell.orders] == [command]
+    assert [sent[0] for sent in shell.commands] == [command]
     assert re.search(r"Verified: .* for 8 s\. NOT verified: that 192.0.2.1 is off.* Data: ", shell.output)
 
 
 def test_failover_suspect_replica_is_reported_with_its_epoch(shell: Shell) -> None:
-    shell.daemon("secondary", WAITS | {"suspect": "an invariant has failed"})
+    shell.daemon("secondary", WAITS | {"suspect": {"code": "invariant", "message": "an invariant has failed"}})
     assert shell.run("failover", "web", "--force") == 0
     assert "NOT verified: that the replica is correct: an invariant has failed" in shell.output
     assert "epoch 7" in shell.output
@@ -102,13 +102,13 @@ def test_override_unresponsive_secondary_changes_nothing(shell: Shell, argv: tup
     before = shell.record
     shell.register("secondary", "/no/socket")
     assert (shell.run(*argv, "web"), shell.record) == (DaemonError.exit_code, before)
-    assert re.search("is unreachable.*retry", shell.output)
+    assert re.search("is unreachable.*Retry", shell.output)
 
 
 @pytest.mark.parametrize(("domains", "why"), [([], "no ownership record"), ([WAITS, WAITS], "2 guests")])
 def test_failover_unknown_or_ambiguous_guest_is_refused(shell: Shell, domains: list[dict[str, Any]], why: str) -> None:
     shell.daemon("secondary", *domains)
-    assert (shell.run("failover", "web", "--force"), shell.orders) == (UsageError.exit_code, [])
+    assert (shell.run("failover", "web", "--force"), shell.commands) == (UsageError.exit_code, [])
     assert why in shell.output
 
 
@@ -121,7 +121,7 @@ def test_failover_from_disks_promotes_only_after_the_secondary_has_released_them
     assert shell.run("failover", "web", "--force") != 0
     shell.refuses = False
     assert shell.run("failover", "web", "--force") == 0
-    assert (shell.orders, shell.record.owner) == ([("release", False, Side.PEER)], Side.LOCAL)
+    assert (shell.commands, shell.record.owner) == ([("release", False, Side.PEER)], Side.LOCAL)
 
 
 def test_override_on_the_wrong_host_names_the_right_command(shell: Shell) -> None:
@@ -136,7 +136,7 @@ def test_override_on_the_wrong_host_names_the_right_command(shell: Shell) -> Non
 
 def test_standalone_primary_with_a_live_secondary_is_refused(shell: Shell) -> None:
     shell.daemon("primary", SERVED | {"state": "protected"})
-    assert (shell.run("standalone", "web", "--force"), shell.orders) == (OwnershipError.exit_code, [])
+    assert (shell.run("standalone", "web", "--force"), shell.commands) == (OwnershipError.exit_code, [])
 
 
 @pytest.mark.parametrize(("typed", "code"), [("web\n", 0), ("yes\n", UsageError.exit_code), ("", UsageError.exit_code)])
@@ -160,9 +160,9 @@ def test_discard_running_guest_is_refused(shell: Shell, monkeypatch: pytest.Monk
     assert shell.record.volumes[0].content is VolumeContent.GUEST
 
 
-def test_discard_on_a_standby_drops_the_replica_of_memory(shell: Shell) -> None:
+def test_discard_on_a_secondary_drops_the_replica_of_memory(shell: Shell) -> None:
     shell.stand_by()
     shell.daemon("secondary", WAITS)
     assert shell.run("discard", "web", "--yes") == 0
     assert "the replica of its memory, epoch 7" in shell.output
-    assert shell.orders == [("release", True, Side.PEER)]
+    assert shell.commands == [("release", True, Side.PEER)]

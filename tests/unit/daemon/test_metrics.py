@@ -8,14 +8,8 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from checkpointd.daemon.metrics import (
-    FAILOVER_REASONS,
-    NOT_EXPECTED,
-    PROTECTED,
-    PrimaryMetrics,
-    ReplicaMetrics,
-    SecondaryMetrics,
-)
+from checkpointd.daemon.metrics import FAILOVER_REASONS, NOT_EXPECTED, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
+from checkpointd.daemon.status import PROTECTED_STATES
 from checkpointd.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
@@ -201,10 +195,10 @@ def test_every_series_has_identifying_labels(primary: PrimaryMetrics) -> None:
 
 def test_every_state_is_classified() -> None:
     """A new state must be classified deliberately: one in neither set counts as unprotected, and raises an alert."""
-    assert not PROTECTED & NOT_EXPECTED
+    assert not PROTECTED_STATES & NOT_EXPECTED
     known = {str(state) for state in (*PrimaryState, *SecondaryState)}
-    assert known >= PROTECTED | NOT_EXPECTED
-    assert known - PROTECTED - NOT_EXPECTED == {
+    assert known >= PROTECTED_STATES | NOT_EXPECTED
+    assert known - PROTECTED_STATES - NOT_EXPECTED == {
         *("connecting", "syncing", "disconnected", "invalidating", "unprotected"),
         *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted"),
     }

@@ -13,8 +13,9 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.status import WarmDomainStatus
 from checkpointd.ha.ownership import FailoverPhase
-from checkpointd.hypervisor.base import PAGE_SIZE, WarmDomainStatus
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH, Feed
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation

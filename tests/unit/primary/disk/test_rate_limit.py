@@ -66,7 +66,7 @@ def test_status_estimates_remaining_time_after_speed_change() -> None:
     copy.run(25 * SECOND)
     status = copy.progress.status(copy.now)
     assert status
-    assert status["copied_per_s"] == pytest.approx(RATE, rel=0.05)
+    assert status.resync_bytes_per_s == pytest.approx(RATE, rel=0.05)
     began = copy.now
     copy.run(3600 * SECOND)
-    assert status["to_copy_ns"] == pytest.approx(copy.now - began, rel=0.05)
+    assert status.resync_eta_ns == pytest.approx(copy.now - began, rel=0.05)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
 
 import pytest
 
+from checkpointd.daemon.status import ScrubStatus
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
@@ -73,7 +75,7 @@ def test_corruption_is_resynced_and_counts_as_damage_when_repeated(hosts: Hosts)
     assert hosts.poll(RECHECK_DELAY + 2 * PASS) == [(0, 7)]
     hosts.guest.write_log.mark(0, [7])
     hosts.sync()
-    assert hosts.scrub.status() | {"compared": 0} == {"compared": 0, "differences": 1, "damaged": 0, "unreadable": 0}
+    assert replace(hosts.scrub.status(), compared=0) == ScrubStatus(differences=1)
     # The region is resynced, and the secondary's disk corrupts it again.
     assert hosts.poll(2 * RECHECK_DELAY + PASS) == [(0, 7)]
     assert (hosts.scrub.differences, hosts.scrub.damaged) == (2, {(0, 7)})

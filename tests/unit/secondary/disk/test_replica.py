@@ -5,6 +5,7 @@ from __future__ import annotations
 import stat
 from dataclasses import replace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,7 +23,6 @@ from tests.support.fakes.disk_writes import written, zeroed
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
-from unittest.mock import Mock
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes
@@ -312,7 +312,7 @@ def test_end_without_guest_shutdown_drops_uncommitted_writes(host: Host) -> None
     host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, no_replica=False)
     assert not host.disks.end()
     assert host.xvda() == bytes(512)
-    assert (host.disks.status() or {})["state"] == "consistent"
+    assert getattr(host.disks.status(), "state", None) == "consistent"
 
 
 def test_hand_over_yields_disks_at_epoch_of_memory(host: Host) -> None:
@@ -362,7 +362,7 @@ def test_volume_replaced_while_stopped_needs_full_sync(
     (host.directory / disk).write_bytes(bytes(SIZE))
     host.disks = host.process()
     host.load_stored_state()
-    assert (host.disks.status() or {})["state"] == "unknown"
+    assert getattr(host.disks.status(), "state", None) == "unknown"
     host.disks.begin(INFO, 1, 3)
     assert host.disks.synced_disks is not None
     assert host.disks.synced_disks.epoch == 0, "the primary may omit nothing"
@@ -415,5 +415,5 @@ def test_load_stored_state_reports_epoch_of_earlier_process(host: Host) -> None:
     host.load_stored_state()
     status = host.disks.status()
     assert status is not None
-    assert (status["state"], status["epoch"]) == ("consistent", 2)
-    assert status["time"] > 0
+    assert (status.state, status.epoch) == ("consistent", 2)
+    assert (status.time or 0) > 0

@@ -6,13 +6,14 @@ import errno
 import tracemalloc
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.block.superblock import EpochId, journal_of
-from checkpointd.cli.status import of_disks
+from checkpointd.cli.status import replica_disk_notes
+from checkpointd.daemon.status import ReplicaDiskStatus, ReplicaStatus
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk import DirectFile, JournalFullError, files, regions, replica, undo
 from checkpointd.secondary.disk.recovery import Recovered, recover
@@ -82,12 +83,14 @@ class Secondary:
             return recovered
 
     @property
-    def status(self) -> dict[str, Any]:
-        return self.disks.status() or {}
+    def status(self) -> ReplicaDiskStatus:
+        status = self.disks.status()
+        assert status is not None
+        return status
 
     @property
     def status_text(self) -> str:
-        return "\n".join(of_disks({"state": "syncing", "disks": self.status}))
+        return "\n".join(replica_disk_notes(ReplicaStatus(uuid=UUID, state="syncing", since=0), self.status))
 
     def contains(self, content: bytes) -> bool:
         """Compare here, because pytest takes minutes to print the difference."""
@@ -108,11 +111,11 @@ def noise(seed: int, size: int = PIECE) -> bytes:
 
 def test_recover_after_several_interrupted_resyncs_restores_the_last_consistent_epoch(secondary: Secondary) -> None:
     secondary.protect()
-    when = secondary.status["time"]
+    when = secondary.status.time
     for attempt in (1, 2, 3):
         secondary.send(attempt * AREA, noise(attempt))  # overlaps the attempt before
         secondary.restart()
-        assert "would roll its disks back to epoch 1" in secondary.status_text
+        assert "would roll the disks back to epoch 1" in secondary.status_text
         secondary.begin()
     assert not secondary.contains(OLD)
     for _ in range(2):  # the operator may repeat the command
@@ -185,9 +188,9 @@ def test_recover_after_crashes_in_the_resync_and_the_rollback_restores_the_epoch
 def test_undo_log_after_a_complete_resync_takes_no_space(secondary: Secondary) -> None:
     secondary.protect()
     secondary.send(0, noise(1))
-    assert secondary.status["undo_log_bytes"] == secondary.log.stat().st_size > PIECE
+    assert secondary.status.undo_log_bytes == secondary.log.stat().st_size > PIECE
     secondary.send(PIECE, noise(2), final=True)
-    assert (secondary.status["undo_log"], secondary.log.stat().st_size) == ("none", 0)
+    assert (secondary.status.undo_log, secondary.log.stat().st_size) == ("none", 0)
     assert secondary.recover().epoch == (1, 2)
     assert secondary.contains(noise(1) + noise(2) + OLD[2 * PIECE :])
 
@@ -196,7 +199,7 @@ def test_undo_log_with_unchanged_or_rewritten_sectors_does_not_grow(secondary: S
     secondary.protect()
     for attempt in range(1, 5):
         secondary.send(0, noise(attempt, 512) + OLD[512:PIECE])
-    assert secondary.status["undo_log_bytes"] == 4096
+    assert secondary.status.undo_log_bytes == 4096
 
 
 def test_undo_log_that_forgets_logged_sectors_still_restores_the_oldest_content(
@@ -219,7 +222,7 @@ def test_undo_log_overflow_is_reported_and_a_boot_can_be_forced(
 ) -> None:
     secondary.protect(limit=PIECE + AREA if cause == "limit" else None)
     secondary.send(0, noise(1))
-    assert secondary.status["undo_log"] == "active"
+    assert secondary.status.undo_log == "active"
     with monkeypatch.context() as broken:
         if cause == "file system":
             broken.setattr(files, "RESERVE", 1 << 62)
@@ -239,9 +242,9 @@ def test_undo_log_overflow_is_reported_and_a_boot_can_be_forced(
 def test_resync_that_completes_after_an_overflow_is_consistent(secondary: Secondary) -> None:
     secondary.protect(limit=AREA)
     secondary.send(0, noise(1))
-    assert secondary.status["undo_log"] == "overflowed"
+    assert secondary.status.undo_log == "overflowed"
     secondary.send(PIECE, noise(2), final=True)
-    assert secondary.status["undo_log"] == "none"
+    assert secondary.status.undo_log == "none"
     assert secondary.recover().consistent
 
 
@@ -291,7 +294,7 @@ def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_need
     secondary.protect()
     for part in range(3):
         secondary.disks.admit(2, [written(0, part * 4096, noise(part, 4096), 2)], final=False, no_replica=no_replica)
-    assert secondary.status["state"] == ("inconsistent" if no_replica else "consistent")
+    assert secondary.status.state == ("inconsistent" if no_replica else "consistent")
 
 
 def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: Secondary) -> None:

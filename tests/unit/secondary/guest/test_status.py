@@ -85,13 +85,13 @@ def test_ended_guest_reason_replaces_promotion() -> None:
     reporter = GuestReporter(UUID, secondary, "shop")
     feed(secondary, ev.GuestPolled(False, 1 * SECOND), ev.GuestPolled(False, 9 * SECOND))
     reporter.report_change(SecondaryState.ACTIVE, None)
-    assert reporter.status(None, None, 0)["reason_code"] == "promoted-guest-gone"
+    assert getattr(reporter.status(None, None, 0).reason, "code", None) == "promoted-guest-gone"
 
 
 def test_status_state_not_yet_announced_has_no_stale_duration() -> None:
     secondary = in_standby()
     reporter = GuestReporter(UUID, secondary, "shop")
     reporter.since = 1.0
-    assert reporter.status(None, None, 0)["since"] == 1.0
+    assert reporter.status(None, None, 0).since == 1.0
     secondary._enter(SecondaryState.FENCING, Problem("peer-timeout", "no heartbeat"))
-    assert reporter.status(None, None, 0)["since"] > 1.0
+    assert reporter.status(None, None, 0).since > 1.0

@@ -1,0 +1,176 @@
+"""The status that daemons report through the control socket, and that `checkpointd status --json` prints.
+
+These classes are a public interface. The comment on each field is its description in the reference manual. A daemon
+may be older than the CLI that queries it, so decoding is lenient and a new field needs a default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from checkpointd.util import failpoints
+from checkpointd.util.codec import serializable
+from checkpointd.util.problem import Problem
+
+# States in which a guest is protected, and states in which protection has ended or not started. Any other is degraded.
+PROTECTED_STATES: Final = frozenset({"protected", "standby"})
+INACTIVE_STATES: Final = frozenset({"waiting", "invalidated", "ended", "stopped"})
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GuestStatus:
+    """A guest, in both roles."""
+
+    uuid: str  # stable across reboots and failovers
+    domain: str | None = None  # the guest's name
+    domid: int | None = None  # its domain ID on the primary's host
+    state: str  # the replication state; see `checkpointd runbook STATE`
+    since: float  # when the guest entered that state
+    reason: Problem | None = None  # why it is in that state
+    not_ready: Problem | None = None  # why the guest is unprotected, or could not fail over; null if it is healthy
+    peer: str | None = None  # the other host
+    term: int = 0  # increases with each failover; the higher term owns the guest
+    acked_epoch: int | None = None  # the last epoch that the secondary acknowledged
+    committed_epoch: int | None = None  # the epoch that the replica contains
+    epoch_age_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover would lose
+    interval_ns: int | None = None  # the checkpoint interval; with `--on-demand`, the current maximum
+    ram_pages: int | None = None  # the guest's memory, in pages of 4 KiB
+    confirmable: bool = False  # whether `standalone --force` (primary) or `failover --force` (secondary) would apply
+
+    @property
+    def name(self) -> str:
+        return self.domain or self.uuid
+
+    @property
+    def inactive(self) -> bool:
+        return self.state in INACTIVE_STATES
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScrubStatus:
+    """The online verification of the disks, in regions of 1 MiB."""
+
+    compared: int = 0  # regions compared in the current pass
+    differences: int = 0  # regions that differed and were resent, since the primary started
+    damaged: int = 0  # regions that differed again after that
+    unreadable: int = 0  # regions that one of the hosts cannot read
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrimaryDiskStatus:
+    """The disks of a guest on its primary."""
+
+    bytes: int  # total size of the disks
+    out_of_sync_bytes: int = 0  # what remains to be resynced
+    resync_bytes_per_s: int | None = None  # speed of the resync over the last 10 to 20 s
+    resync_rate: int | None = None  # `--resync-rate`
+    resync_eta_ns: int | None = None  # estimated time until the resync completes
+    sent_bytes: int = 0  # disk data sent since the primary started
+    scrub: ScrubStatus | None = None  # null until scrubbing starts
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrimaryStatus(GuestStatus):
+    """A guest on its primary."""
+
+    role: Literal["primary"] = "primary"  # `primary`
+    hypervisor: str = ""  # `xen` or `embedded`
+    unsafe: tuple[Problem, ...] = ()  # as in the daemon's object
+    epoch: int = 0  # the last epoch that was started
+    in_flight: int = 0  # parts of epochs that are not acknowledged yet
+    early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger
+    pause_p50_ns: int | None = None  # median time that the guest is suspended for a checkpoint
+    pause_p99_ns: int | None = None  # 99th percentile of that time
+    dirty_pages: int | None = None  # pages changed in the last epoch
+    copied_pages: int = 0  # progress of the full sync of memory
+    mapped_bytes: int | None = None  # guest memory that is kept mapped
+    output_buffering: bool = False  # whether network output is buffered until it is acknowledged
+    output_waiting_ns: int = 0  # how long the oldest buffered output has been waiting
+    output_buffered_packets: int | None = None  # packets in the output buffer
+    output_buffered_bytes: int | None = None  # their size
+    output_limit_bytes: int | None = None  # `--output-buffer`
+    output_repairs: int = 0  # how often a tc filter or tap was restored after another program changed it
+    output_dropped: int = 0  # packets dropped because the output buffer was full
+    output_dropped_by_interface: Mapping[str, int] = field(default_factory=dict)  # the same for each interface
+    output_dropped_age_ns: int | None = None  # time since the last drop
+    sent_bytes: int = 0  # epoch data sent
+    staged_bytes: int = 0  # the same before compression
+    on_peer_loss: str = ""  # `--on-peer-loss`
+    peer_fence_command: str | None = None  # the program of `--peer-fence-command`
+    secondary: str = ""  # `--secondary`
+    secondary_volumes: Mapping[str, int] = field(default_factory=dict)  # size of each volume open on the secondary
+    disks: PrimaryDiskStatus | None = None  # null if no disk is replicated
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaDiskStatus:
+    """The disks of a guest on its secondary."""
+
+    state: str  # `consistent`, `inconsistent`, `in-use` by a guest, or `unknown`
+    epoch: int | None = None  # the epoch on stable storage
+    time: float | None = None  # when that epoch was received
+    bytes: int | None = None  # total size of the disks
+    resynced_bytes: int | None = None  # progress of the resync; null if none is running
+    journal_used: float | None = None  # used fraction of the journal
+    undo_log: str = "none"  # whether a resync can be rolled back: `active`, `overflowed`, or `none` (also initial sync)
+    undo_log_bytes: int | None = None  # size of the undo log
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class WarmDomainStatus:
+    """The paused domain that the secondary keeps ready for a failover."""
+
+    sent_epoch: int | None = None  # the last epoch sent to the toolstack
+    applied_epoch: int | None = None  # the last epoch that the toolstack has applied
+    sent_bytes: int = 0  # page data sent to the toolstack
+    alarm: Problem | None = None  # why there is no warm domain
+    problem: Problem | None = None  # why a failover would fail
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaStatus(GuestStatus):
+    """A guest on its secondary."""
+
+    session: str | None = None  # identifies the primary's session
+    uncommitted: int = 0  # acknowledged epochs that are not in the replica yet
+    last_heartbeat_age_ns: int | None = None  # time since the last message from the primary
+    stalls: int = 0  # how often the secondary itself stalled, and so could not measure the peer timeout
+    replica_bytes: int = 0  # size of the memory replica
+    unverified: tuple[str, ...] = ()  # requirements of a failover that cannot be tested in advance
+    fence_problem: Problem | None = None  # why fencing would fail
+    suspect: Problem | None = None  # why the replica may be incorrect
+    alarm: Problem | None = None  # the last alarm
+    host_dir: str = ""  # the directory with the guest's ownership record and disk journal
+    warm: WarmDomainStatus | None = None  # null if the hypervisor keeps no warm domain
+    disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecondaryStatus:
+    """A secondary with all its guests."""
+
+    role: Literal["secondary"] = "secondary"
+    domains: tuple[ReplicaStatus, ...]
+    unsafe: tuple[Problem, ...] = ()
+    receive_buffer: int = 0  # bytes
+    receive_buffer_used: int = 0  # bytes
+    dropped: Mapping[str, int] = field(default_factory=dict)  # messages of unknown sessions, by kind
+    stopping: bool = False
+
+
+def unsafe_settings(flags: Iterable[str]) -> tuple[Problem, ...]:
+    """Return a problem for each of these unsafe options, and for each failpoint that is armed in this process."""
+    return (
+        *(Problem(flag.removeprefix("--"), f"{flag} is enabled.") for flag in flags),
+        *(Problem("failpoint-armed", f"The failpoint {rule.point} is armed.") for rule in failpoints.armed()),
+    )

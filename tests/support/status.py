@@ -1,0 +1,12 @@
+"""Helpers for tests that read a daemon's status as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from checkpointd.util.problem import Problem
+
+
+def problem_text(problem: Mapping[str, str] | None) -> str:
+    """Return the message and the hint of a problem object, or "" for null."""
+    return str(Problem(**problem)) if problem else ""
