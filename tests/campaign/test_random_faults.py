@@ -19,7 +19,7 @@ from checkpointd.secondary.machine.events import ProtocolFault
 from checkpointd.util import failpoints
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Kind
-from tests.support.rigs.pair import MS, Engine, Guest, Standby, Table, pair_in
+from tests.support.rigs.pair import MS, Engine, Guest, Secondary, Table, pair_in
 from tests.support.rigs.proxy import Proxy
 
 pytestmark = pytest.mark.campaign
@@ -46,11 +46,11 @@ class FaultInjector:
         for name in CALLS:
             table.replace(name, call)
 
-    def inject(self, guest: Guest, standby: Standby, engine: Engine, proxies: tuple[Proxy, Proxy]) -> None:
+    def inject(self, guest: Guest, secondary: Secondary, engine: Engine, proxies: tuple[Proxy, Proxy]) -> None:
         kinds = ("cut", "calls", "gate", "ship", "lose acks", "mute", "balloon", "fault", "full copy")
         what = self._random.choice(kinds)
         self.injected.append(what)
-        driver, acks = standby.driver(guest), standby.acks(guest)
+        driver, acks = secondary.driver(guest), secondary.acks(guest)
         match what:
             case "cut":
                 proxy = self._random.choice(proxies)
@@ -77,11 +77,11 @@ class FaultInjector:
                 toolstack.balloon_out(guest.info, pages)
                 toolstack.balloon_in(guest.info, pages[: self._random.randrange(60)])
             case "fault":
-                standby.service._server.post(
+                secondary.service._server.post(
                     lambda: driver.handle(ProtocolFault(driver.machine.session.number or 0, "injected"))
                 )
             case "full copy":
-                standby.service._server.post(lambda: driver._send(messages.ResyncRequest("injected")))
+                secondary.service._server.post(lambda: driver._send(messages.ResyncRequest("injected")))
         acks.stop()
 
     def _wait(self) -> None:
@@ -93,13 +93,13 @@ def test_replica_after_random_faults_equals_the_guest(tmp_path: Path, seed: int)
     injector = FaultInjector(seed)
     with pair_in(tmp_path) as pair:
         guest = pair.guest("dirty:700@20", 8 * MIB)
-        standby = pair.standby(peer_timeout=60_000 * MS)
-        control, bulk = standby.ports
+        secondary = pair.secondary(peer_timeout=60_000 * MS)
+        control, bulk = secondary.ports
         with closing(Proxy(control)) as one, closing(Proxy(bulk)) as other:
             # An arena smaller than the largest dirty set, and a mapping budget of half the guest.
             engine = pair.engine(
                 guest,
-                standby,
+                secondary,
                 via=(one.port, other.port),
                 tap=injector.tap,
                 checkpoint_buffer=2 * MIB,
@@ -111,13 +111,13 @@ def test_replica_after_random_faults_equals_the_guest(tmp_path: Path, seed: int)
             engine.wait("protected")
             until = time.monotonic() + SECONDS
             while time.monotonic() < until:
-                injector.inject(guest, standby, engine, (one, other))
+                injector.inject(guest, secondary, engine, (one, other))
                 assert not engine.thread.over, (engine.thread.error, injector.injected)
             failpoints.arm("")
             engine.wait("protected")
             engine.acked_beyond(3)
             engine.wait("protected")
             engine.committed()
-            assert standby.replica(guest).equal, injector.injected
-            assert "active" not in standby.states
+            assert secondary.replica(guest).equal, injector.injected
+            assert "active" not in secondary.states
             engine.stop()

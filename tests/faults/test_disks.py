@@ -18,7 +18,7 @@ from checkpointd.primary.disk import scrub
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from tests.support.oracles.resources import value_of
 from tests.support.processes import send_signal, until
-from tests.support.rigs.pair import Engine, Guest, Pair, Standby
+from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
@@ -32,8 +32,8 @@ def protected(engine: Engine) -> Engine:
     return engine
 
 
-def assert_consistent(standby: Standby, guest: Guest) -> None:
-    assert not standby.replica(guest).difference
+def assert_consistent(secondary: Secondary, guest: Guest) -> None:
+    assert not secondary.replica(guest).difference
 
 
 @pytest.fixture
@@ -48,29 +48,29 @@ def store(pair: Pair) -> Guest:
 
 
 def test_resync_by_a_new_primary_sends_only_changed_regions(pair: Pair, store: Guest) -> None:
-    standby = pair.standby()
-    first = protected(pair.engine(store, standby))
+    secondary = pair.secondary()
+    first = protected(pair.engine(store, secondary))
     assert first.gate.disk_bytes > SIZE // 2
-    assert_consistent(standby, store)
+    assert_consistent(secondary, store)
     until(lambda: first.domain.disks and first.domain.disks.write_log.synced, "the synced epoch")
     first.stop()
     client = store.client("later")
     client.set("1", "second")
     client.save("1")
-    second = protected(pair.engine(store, standby))
+    second = protected(pair.engine(store, secondary))
     assert 0 < second.gate.disk_bytes < 2 * REGION_BYTES
-    assert_consistent(standby, store)
+    assert_consistent(secondary, store)
 
 
 def test_resync_to_a_restarted_secondary_sends_only_changed_regions(pair: Pair, store: Guest) -> None:
-    standby = pair.standby()
-    engine = protected(pair.engine(store, standby))
+    secondary = pair.secondary()
+    engine = protected(pair.engine(store, secondary))
     until(lambda: engine.domain.disks and engine.domain.disks.write_log.synced, "the synced epoch")
     before = engine.gate.disk_bytes
-    standby.stop_without_waiting()
-    standby.stop()
-    control, bulk = standby.ports
-    again = pair.standby(control_port=control, bulk_port=bulk)
+    secondary.stop_without_waiting()
+    secondary.stop()
+    control, bulk = secondary.ports
+    again = pair.secondary(control_port=control, bulk_port=bulk)
     again.wait(store, "standby")
     client = store.client("later")
     client.set("1", "second")
@@ -81,28 +81,28 @@ def test_resync_to_a_restarted_secondary_sends_only_changed_regions(pair: Pair, 
 
 
 def test_resync_without_a_known_epoch_sends_only_differing_regions(pair: Pair, store: Guest) -> None:
-    standby = pair.standby()
-    protected(pair.engine(store, standby)).stop()
-    standby.stop()
-    standby.journal(store).unlink()
+    secondary = pair.secondary()
+    protected(pair.engine(store, secondary)).stop()
+    secondary.stop()
+    secondary.journal(store).unlink()
     client = store.client("later")
     client.set("1", "second")
     client.save("1")
-    again = pair.standby()
+    again = pair.secondary()
     engine = protected(pair.engine(store, again))
     assert 0 < engine.gate.disk_bytes < 2 * REGION_BYTES
     assert_consistent(again, store)
 
 
 def test_resync_onto_a_replaced_volume_restores_consistency(pair: Pair, store: Guest) -> None:
-    standby = pair.standby()
-    engine = protected(pair.engine(store, standby))
+    secondary = pair.secondary()
+    engine = protected(pair.engine(store, secondary))
     until(lambda: engine.domain.disks and engine.domain.disks.write_log.synced, "the synced epoch")
     engine.stop()
-    volume = standby.volume(store)
-    standby.stop()
+    volume = secondary.volume(store)
+    secondary.stop()
     volume.write_bytes(bytes(SIZE))
-    again = pair.standby()
+    again = pair.secondary()
     protected(pair.engine(store, again))
     assert_consistent(again, store)
 
@@ -115,8 +115,8 @@ def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
     monkeypatch.setattr(
         VolumeMonitor, "tick", lambda *_: None
     )  # corruption by the device does not change the modification time
-    standby = pair.standby()
-    engine = protected(pair.engine(store, standby))
+    secondary = pair.secondary()
+    engine = protected(pair.engine(store, secondary))
 
     def found(what: str) -> int:
         disks = engine.service.status().disks
@@ -125,7 +125,7 @@ def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
 
     def change() -> None:
         """Flip a bit in the sixth MiB of the secondary's volume."""
-        with standby.volume(store).open("r+b", buffering=0) as volume:
+        with secondary.volume(store).open("r+b", buffering=0) as volume:
             volume.seek(5 * REGION_BYTES + 7)
             byte = volume.read(1)
             volume.seek(5 * REGION_BYTES + 7)
@@ -134,17 +134,17 @@ def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
     until(lambda: found("compared"), "a comparison")
     for damaged in (0, 1):
         change()
-        assert standby.replica(store).difference
+        assert secondary.replica(store).difference
         until(lambda: found("differences") == 1 + damaged, "the difference")  # noqa: B023 - called immediately
         protected(engine)
-        assert_consistent(standby, store)
+        assert_consistent(secondary, store)
         assert found("damaged") == damaged
     assert value_of(engine.metrics, "alarms_total") == 1
 
 
 def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:
     """The link stalls for longer than a write may wait. The guest keeps writing, and is protected again afterwards."""
-    guest, standby, engine = pair.protected(WIDE, disk=SIZE)
+    guest, secondary, engine = pair.protected(WIDE, disk=SIZE)
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.write_log
     engine.gate.hold(lambda header: True)
@@ -154,21 +154,21 @@ def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:
     engine.gate.let_go()
     until(lambda: not recorder.lost, "the resync")
     protected(engine)
-    assert_consistent(standby, guest)
+    assert_consistent(secondary, guest)
 
 
 def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None:
     """The guest crashes at boot if its disk contains anything that it has not written."""
-    guest, standby, _ = pair.protected(LOAD, disk=SIZE)
-    assert_consistent(standby, guest)
+    guest, secondary, _ = pair.protected(LOAD, disk=SIZE)
+    assert_consistent(secondary, guest)
     guest.kill()
-    standby.wait(guest, "active")
-    activated = pair.activated(guest)
-    step = toolstack.query(activated).step
-    until(lambda: toolstack.query(activated).step > step + 300, "writes of the promoted guest")
+    secondary.wait(guest, "active")
+    promoted = pair.promoted(guest)
+    step = toolstack.query(promoted).step
+    until(lambda: toolstack.query(promoted).step > step + 300, "writes of the promoted guest")
     run_dir = pair.directory / "run"
-    assert not prove_guest(run_dir, activated.domid).difference
-    send_signal(activated.host.pid, signal.SIGKILL)
+    assert not prove_guest(run_dir, promoted.domid).difference
+    send_signal(promoted.host.pid, signal.SIGKILL)
     hypervisor = EmbeddedHypervisor("secondary", run_dir)
     until(lambda: not hypervisor.domains(), "the guest's exit")
     state = str(pair.directory / "state")
@@ -182,9 +182,9 @@ def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None
 
 
 def test_volumes_after_clean_shutdown_are_identical(pair: Pair) -> None:
-    guest, standby, engine = pair.protected(LOAD, disk=SIZE)
+    guest, secondary, engine = pair.protected(LOAD, disk=SIZE)
     guest.transport().send(b"operator 1 poweroff")
     until(lambda: engine.thread.over, "the engine's exit")
     guest.process.wait()
     here = EmbeddedHypervisor("primary", pair.directory / "run").namespace / f"{guest.info.uuid}.disk"
-    assert here.read_bytes() == standby.volume(guest).read_bytes()
+    assert here.read_bytes() == secondary.volume(guest).read_bytes()

@@ -165,11 +165,11 @@ def test_unauthenticated_peers_on_http_ports_do_not_affect_protection(protected:
 def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair: Pair) -> None:
     """The peer uses the key of the engine that protects the guest, on separate connections."""
     generator = random.Random(SEED + 2)
-    guest, standby, engine = pair.protected("dirty:32@50")
+    guest, secondary, engine = pair.protected("dirty:32@50")
     own, peer = loopback_pair(pair.directory / "state" / "keys")
-    endpoint = Endpoint("127.0.0.1", peer.own().public, *standby.ports)
+    endpoint = Endpoint("127.0.0.1", peer.own().public, *secondary.ports)
     context = new_context()
-    acceptor = standby.service._server
+    acceptor = secondary.service._server
 
     def wait_bad_frames(times: int) -> None:
         while sum(acceptor.bad_frames.values()) < times:
@@ -187,8 +187,8 @@ def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair:
         context.term()
     engine.committed()
     assert engine.states == ["syncing", "protected"]
-    assert not standby.alarm(guest)
-    assert standby.replica(guest).equal
+    assert not secondary.alarm(guest)
+    assert secondary.replica(guest).equal
 
 
 # The byte to corrupt: the last byte of a page, the page count, or the flags of compressed pages.
@@ -198,12 +198,12 @@ CORRUPTIONS = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced":
 @pytest.mark.parametrize("what", CORRUPTIONS)
 def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> None:
     """The engine's next hello resumes the suspended session. The other guest's session is not interrupted."""
-    standby = pair.standby(peer_timeout=30_000 * MS)
+    secondary = pair.secondary(peer_timeout=30_000 * MS)
     guests = [pair.guest("dirty:32@50", domid=domid) for domid in (4, 5)]
     kind, at = CORRUPTIONS[what]
     reduce = "always" if kind is Kind.COMPRESSED else "off"
-    faulty = pair.engine(guests[0], standby, ack_timeout=400 * MS, compression=reduce)
-    healthy = pair.engine(guests[1], standby, compression=reduce)
+    faulty = pair.engine(guests[0], secondary, ack_timeout=400 * MS, compression=reduce)
+    healthy = pair.engine(guests[1], secondary, compression=reduce)
     for engine in (faulty, healthy):
         engine.wait("protected")
         engine.committed()
@@ -221,14 +221,14 @@ def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> Non
         return send(header, payload, timeout_s=timeout_s)
 
     faulty.gate.send = corrupt  # type: ignore[method-assign]  # corrupts one frame
-    until(lambda: standby.alarm(guests[0]), "an alarm")
-    assert "suspended" in standby.alarm(guests[0])
+    until(lambda: secondary.alarm(guests[0]), "an alarm")
+    assert "suspended" in secondary.alarm(guests[0])
     (epoch,) = corrupted
     until(lambda: faulty.acked >= epoch, "the ack of the corrupted epoch")
     for guest, engine in zip(guests, (faulty, healthy), strict=True):
         engine.wait("protected")
         engine.committed()
-        assert standby.replica(guest).equal
+        assert secondary.replica(guest).equal
     assert "disconnected" in faulty.states
     assert healthy.states == ["syncing", "protected"]
-    assert not standby.alarm(guests[1])
+    assert not secondary.alarm(guests[1])

@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.wire.messages import FromPrimary, Invalidate
 from tests.support.processes import until
-from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Standby
+from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary
 
 PIDFD_GETFD = 438  # system call number, the same on every architecture
 
@@ -37,7 +37,7 @@ def block_epoch_loop(engine: Engine) -> tuple[threading.Event, threading.Event]:
     return blocked, unblock
 
 
-def deliver_invalidation_instantly(engine: Engine, standby: Standby, guest: Guest) -> None:
+def deliver_invalidation_instantly(engine: Engine, secondary: Secondary, guest: Guest) -> None:
     """Simulate a control link without latency: an invalidation takes effect before the loop continues."""
     link = engine.service._control
     send = link.send
@@ -45,7 +45,7 @@ def deliver_invalidation_instantly(engine: Engine, standby: Standby, guest: Gues
     def sent(message: FromPrimary) -> bool:
         taken = send(message)
         if isinstance(message, Invalidate):
-            standby.wait(guest, "invalidated")
+            secondary.wait(guest, "invalidated")
         return taken
 
     link.send = sent  # type: ignore[method-assign]  # the tap
@@ -75,25 +75,25 @@ def sockets_kept_open(pid: int) -> Iterator[None]:
 
 @pytest.mark.parametrize("unmapping", [False, True])
 def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping: bool) -> None:
-    guest, standby, engine = pair.protected()
-    deliver_invalidation_instantly(engine, standby, guest)
+    guest, secondary, engine = pair.protected()
+    deliver_invalidation_instantly(engine, secondary, guest)
     blocked, unblock = block_epoch_loop(engine)
     assert blocked.wait(LIMIT)
     with sockets_kept_open(guest.process.pid) if unmapping else nullcontext():
         guest.kill()
         engine.service.stop()
         unblock.set()
-        standby.wait(guest, "invalidated", "active")
+        secondary.wait(guest, "invalidated", "active")
     engine.thread.join()
-    assert standby.state(guest) == "active"
+    assert secondary.state(guest) == "active"
 
 
 def test_primary_with_stalled_guest_keeps_the_replica(pair: Pair) -> None:
     """The guest's host process is stopped or starved, so the replica may be the only usable copy."""
-    guest, standby, engine = pair.protected(stall_timeout=1000 * MS, suspend_timeout=200 * MS)
+    guest, secondary, engine = pair.protected(stall_timeout=1000 * MS, suspend_timeout=200 * MS)
     os.kill(guest.process.pid, signal.SIGSTOP)
     try:
-        until(lambda: engine.thread.over or standby.state(guest) in ("invalidated", "active"), "the engine's exit")
-        assert standby.state(guest) != "invalidated"
+        until(lambda: engine.thread.over or secondary.state(guest) in ("invalidated", "active"), "the engine's exit")
+        assert secondary.state(guest) != "invalidated"
     finally:
         os.kill(guest.process.pid, signal.SIGCONT)

@@ -27,7 +27,7 @@ from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateE
 from checkpointd.wire.frames import Kind
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
-from tests.support.rigs.pair import MS, Engine, Guest, Pair, Standby, Table
+from tests.support.rigs.pair import MS, Engine, Guest, Pair, Secondary, Table
 from tests.support.rigs.proxy import Proxy
 
 MIB = 1 << 20
@@ -37,15 +37,15 @@ SETTLED = 12
 
 
 def test_replica_dropped_by_secondary_makes_the_primary_resync(pair: Pair) -> None:
-    guest, standby, engine = pair.protected(interval=3000 * MS)  # the next epoch restores the replica
-    driver = standby.driver(guest)
+    guest, secondary, engine = pair.protected(interval=3000 * MS)  # the next epoch restores the replica
+    driver = secondary.driver(guest)
     session = driver.machine.session.number
     assert session is not None
-    standby.service._server.post(lambda: driver.handle(OutOfSpace(session, "out of memory")))
+    secondary.service._server.post(lambda: driver.handle(OutOfSpace(session, "out of memory")))
     until(lambda: engine.states.count("syncing") == 2, "the resync")  # the first "syncing" is the initial sync
     engine.wait("protected")
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 def test_status_without_an_output_buffer_reports_no_buffering(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,18 +94,18 @@ def test_on_demand_epochs_with_constant_output_are_limited_to_the_interval(pair:
 
 def test_status_lists_unsafe_options(pair: Pair) -> None:
     guest = pair.guest()
-    standby = pair.standby(unsafe_no_fencing=True, unsafe_untested_xen=True)
-    engine = pair.engine(guest, standby, unsafe_disk=True, unsafe_output=True)
+    secondary = pair.secondary(unsafe_no_fencing=True, unsafe_untested_xen=True)
+    engine = pair.engine(guest, secondary, unsafe_disk=True, unsafe_output=True)
     assert engine.service.status().unsafe == unsafe_settings(["--unsafe-disk", "--unsafe-output"])
-    assert standby.service.status().unsafe == unsafe_settings(["--unsafe-untested-xen", "--unsafe-no-fencing"])
+    assert secondary.service.status().unsafe == unsafe_settings(["--unsafe-untested-xen", "--unsafe-no-fencing"])
 
 
-def assert_new_engine_syncs(pair: Pair, guest: Guest, standby: Standby) -> None:
+def assert_new_engine_syncs(pair: Pair, guest: Guest, secondary: Secondary) -> None:
     """Check that a new engine brings the replica up to date."""
-    engine = pair.engine(guest, standby)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 def wait_step(guest: Guest) -> None:
@@ -115,8 +115,8 @@ def wait_step(guest: Guest) -> None:
 
 def test_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
     """Regression test: a guest of 1 MiB crashed the engine with the default arena of 32 MiB."""
-    guest, standby, _ = pair.protected(memory=MIB, checkpoint_buffer=32 * MIB)
-    assert standby.replica(guest).equal
+    guest, secondary, _ = pair.protected(memory=MIB, checkpoint_buffer=32 * MIB)
+    assert secondary.replica(guest).equal
 
 
 # -------------------------------------------------------------------- failing calls
@@ -126,12 +126,12 @@ def test_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
 def test_hypervisor_call_failing_once_loses_no_dirty_pages(pair: Pair, point: str) -> None:
     """A budget of one extent makes each epoch map and unmap."""
     failpoints.arm(f"{point}@{SETTLED}=fail")
-    guest, standby, engine = pair.protected("dirty:256@20", memory=6 * MIB, mapping_budget=2 * MIB, audit_pages=0)
+    guest, secondary, engine = pair.protected("dirty:256@20", memory=6 * MIB, mapping_budget=2 * MIB, audit_pages=0)
     until(lambda: _failed(engine), f"a failure of {point}")
     engine.wait("protected")
     engine.committed()
-    assert standby.replica(guest).equal
-    assert not standby.alarm(guest)
+    assert secondary.replica(guest).equal
+    assert not secondary.alarm(guest)
 
 
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
@@ -139,14 +139,14 @@ def test_hypervisor_call_always_failing_loses_no_dirty_pages(pair: Pair, point: 
     """The guest keeps running with blocked output. The next engine brings the replica up to date."""
     failpoints.arm(f"{point}@{SETTLED}=fail+again")
     guest = pair.guest("dirty:256@20", 6 * MIB)
-    standby = pair.standby()
-    engine = pair.engine(guest, standby, mapping_budget=2 * MIB, audit_pages=0)
+    secondary = pair.secondary()
+    engine = pair.engine(guest, secondary, mapping_budget=2 * MIB, audit_pages=0)
     until(lambda: _failed(engine) >= 3, f"failures of {point}")
     wait_step(guest)
     engine.stop()
     assert engine.thread.error is None
     failpoints.arm("")
-    assert_new_engine_syncs(pair, guest, standby)
+    assert_new_engine_syncs(pair, guest, secondary)
 
 
 def _failed(engine: Engine) -> int:
@@ -179,21 +179,21 @@ def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pai
     """The host resumes the guest with its output blocked (invariant 5)."""
     failpoints.arm(f"hv.resume@{SETTLED}=fail")
     guest = pair.guest("dirty:256@20", 6 * MIB)
-    standby = pair.standby(engine_restart_timeout=10_000 * MS)
-    engine = pair.engine(guest, standby)
+    secondary = pair.secondary(engine_restart_timeout=10_000 * MS)
+    engine = pair.engine(guest, secondary)
     until(lambda: engine.thread.over, "the engine's exit")
     assert isinstance(engine.thread.error, HypervisorError)
     failpoints.arm("")
     engine.stop()
     wait_step(guest)
     assert toolstack.query(guest.info).buffering
-    assert_new_engine_syncs(pair, guest, standby)
+    assert_new_engine_syncs(pair, guest, secondary)
     assert toolstack.query(guest.info).buffering
 
 
 def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> None:
     """The epoch fails, and protection continues without a resync."""
-    guest, standby, engine = pair.protected("dirty:64@20", suspend_timeout=50 * MS)
+    guest, secondary, engine = pair.protected("dirty:64@20", suspend_timeout=50 * MS)
     os.kill(guest.info.host.pid, signal.SIGSTOP)
     try:
         until(lambda: _failed(engine) >= 2, "pauses that time out")
@@ -203,7 +203,7 @@ def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> N
     wait_step(guest)
     engine.committed()
     assert engine.states == ["syncing", "protected"]
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 @pytest.mark.parametrize("call", ["p2m_changes", "unmap"])
@@ -218,10 +218,10 @@ def test_hypervisor_call_failing_while_disconnected_is_retried(pair: Pair, call:
             return -errno.EIO
         return int(original(*arguments))
 
-    guest, standby, engine = pair.protected(
+    guest, secondary, engine = pair.protected(
         "dirty:64@20", peer_timeout=200 * MS, tap=lambda table: table.replace(call, fail)
     )
-    acks = standby.acks(guest)
+    acks = secondary.acks(guest)
     acks.mute = True
     engine.wait("disconnected")
     on.set()
@@ -234,38 +234,38 @@ def test_hypervisor_call_failing_while_disconnected_is_retried(pair: Pair, call:
     acks.mute = False
     engine.wait("protected")
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 # -------------------------------------------------------------------- the guest's memory
 
 
 def test_ballooning_under_protection_keeps_the_replica_exact(pair: Pair) -> None:
-    guest, standby, engine = pair.protected("dirty:256@20", memory=4 * MIB)
+    guest, secondary, engine = pair.protected("dirty:256@20", memory=4 * MIB)
     pages = list(range(100, 300))
     assert toolstack.balloon_out(guest.info, pages) == len(pages)
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
     # The ballooned-out frames are free again, because the engine has unmapped them.
     assert toolstack.balloon_in(guest.info, pages[:150]) == 150
     engine.committed()
-    assert standby.replica(guest).equal
-    assert not standby.alarm(guest)
+    assert secondary.replica(guest).equal
+    assert not secondary.alarm(guest)
 
 
 def test_mapping_budget_smaller_than_the_guest_keeps_the_replica_exact(pair: Pair) -> None:
-    guest, standby, engine = pair.protected("dirty:512@20", memory=8 * MIB, mapping_budget=2 * MIB, audit_pages=64)
+    guest, secondary, engine = pair.protected("dirty:512@20", memory=8 * MIB, mapping_budget=2 * MIB, audit_pages=64)
     engine.acked_beyond(2048 // 64 + 1)  # a full pass of the audit
     stats = engine.service._memory.mappings.stats()
     assert stats.evicted > 0
     assert stats.mapped_bytes <= 2 * MIB
-    assert standby.replica(guest).equal
-    assert not standby.alarm(guest)
+    assert secondary.replica(guest).equal
+    assert not secondary.alarm(guest)
 
 
 def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: Pair) -> None:
     """The cache has two sets for 512 written pages. An evicted page is sent without delta encoding."""
-    guest, standby, engine = pair.protected(
+    guest, secondary, engine = pair.protected(
         "dirty:512@4", memory=8 * MIB, compression="always", delta_cache=MIB, audit_pages=64
     )
     engine.acked_beyond(2048 // 64 + 1)
@@ -273,29 +273,29 @@ def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: 
     assert shipper._compressor is not None
     assert shipper._compressor._cache.capacity < 512
     assert shipper.sent_bytes < shipper.staged_bytes  # the ratio depends on the guest's steps per epoch
-    assert standby.replica(guest).equal
-    assert not standby.alarm(guest)
+    assert secondary.replica(guest).equal
+    assert not secondary.alarm(guest)
 
 
 def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
-    guest, standby, engine = pair.protected("dirty:2000@1", memory=8 * MIB, checkpoint_buffer=MIB)
+    guest, secondary, engine = pair.protected("dirty:2000@1", memory=8 * MIB, checkpoint_buffer=MIB)
     with engine.no_epochs():
         start = guest.step
         until(lambda: guest.step > start + 2000, "all its pages rewritten")
     engine.committed()
     assert value_of(engine.metrics, "epochs_total", result="too-large")
     assert engine.machine.state == "protected"
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 @pytest.mark.parametrize("target", [{"max_overhead": 0.2}, {"added_latency": 400 * MS}])
 def test_adaptive_interval_converges_to_its_target(pair: Pair, target: dict[str, Any]) -> None:
     """The interval starts at 100 ms. It falls until pauses take 20% of the time, or rises to the allowed latency."""
-    guest, standby, engine = pair.protected("dirty:64@20", interval=None, **target)
+    guest, secondary, engine = pair.protected("dirty:64@20", interval=None, **target)
     least, most = (0, 50 * MS) if "max_overhead" in target else (200 * MS, 1000 * MS)
     until(lambda: least <= (engine.service.status().interval_ns or 0) <= most, "an interval within the target range")
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
@@ -311,14 +311,14 @@ def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
 
         table.replace("harvest", harvest)
 
-    guest, standby, engine = pair.protected(
+    guest, secondary, engine = pair.protected(
         "dirty:64@20", memory=4 * MIB, checkpoint_buffer=MIB, max_precopy_iterations=2, tap=dirty_all
     )
     opened_when: list[str] = []
     open_ = engine.domain.output.unplug
 
     def traced() -> None:
-        opened_when.append(standby.state(guest))
+        opened_when.append(secondary.state(guest))
         open_()
 
     engine.domain.output.unplug = traced  # type: ignore[method-assign]  # the tap
@@ -339,39 +339,39 @@ def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:
         if full:
             raise StateError("no space left")
 
-    guest, standby, engine = pair.protected(reserve=reserve)
+    guest, secondary, engine = pair.protected(reserve=reserve)
     full.append(True)
     until(lambda: engine.thread.over, "the engine's exit")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
     assert "no space left" in str(engine.thread.ending.reason)
-    assert standby.state(guest) == "invalidated"
+    assert secondary.state(guest) == "invalidated"
 
 
 # -------------------------------------------------------------------- several guests, several engines
 
 
 def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
-    standby = pair.standby()
+    secondary = pair.secondary()
     guests = [pair.guest("dirty:64@50", 2 * MIB, domid) for domid in (4, 5, 6)]
-    engines = [pair.engine(guest, standby) for guest in guests]
+    engines = [pair.engine(guest, secondary) for guest in guests]
     for engine in engines:
         engine.wait("protected")
     guests[1].kill()
-    standby.wait(guests[1], "active")
+    secondary.wait(guests[1], "active")
     assert engines[1].thread.ending is not None or not engines[1].thread.over
     for guest, engine in ((guests[0], engines[0]), (guests[2], engines[2])):
         engine.committed()
         assert engine.machine.state == "protected"
-        assert standby.state(guest) == "standby"
-        assert standby.replica(guest).equal
+        assert secondary.state(guest) == "standby"
+        assert secondary.replica(guest).equal
 
 
 def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     guest = pair.guest("dirty:1500@20", 8 * MIB)
-    standby = pair.standby(engine_restart_timeout=10_000 * MS)
+    secondary = pair.secondary(engine_restart_timeout=10_000 * MS)
     failpoints.arm("hv.resume@30=fail")  # the engine dies without notifying the secondary
-    engine = pair.engine(guest, standby)
+    engine = pair.engine(guest, secondary)
     until(lambda: engine.thread.over, "the engine's exit")
     failpoints.arm("")
     engine.stop()
@@ -379,10 +379,10 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     assert sent > 1500 * PAGE
     toolstack.pause(guest.info)  # its memory no longer changes
     step = toolstack.query(guest.info).step
-    engine = pair.engine(guest, standby)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
-    found = standby.replica(guest)
+    found = secondary.replica(guest)
     assert found.equal
     assert found.step == step
     assert 0 < engine.service._sender.sent_bytes < sent
@@ -394,10 +394,12 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
 def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair) -> None:
     """At the cut the secondary has all pages of an epoch, but not its end frame. Only that frame is resent."""
     guest = pair.guest("dirty:600@20", 4 * MIB)
-    standby = pair.standby(peer_timeout=30_000 * MS)
-    control, bulk = standby.ports
+    secondary = pair.secondary(peer_timeout=30_000 * MS)
+    control, bulk = secondary.ports
     with closing(Proxy(control)) as first, closing(Proxy(bulk)) as second:
-        engine = pair.engine(guest, standby, via=(first.port, second.port), interval=100 * MS, peer_timeout=20_000 * MS)
+        engine = pair.engine(
+            guest, secondary, via=(first.port, second.port), interval=100 * MS, peer_timeout=20_000 * MS
+        )
         engine.wait("protected")
         engine.committed()
         session = engine.service._peer.session
@@ -408,7 +410,7 @@ def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair)
         on_wire = engine.machine._in_flight.head
         assert on_wire is not None
         frames = len(engine.service._memory.frames(on_wire.arena))
-        driver = standby.driver(guest)
+        driver = secondary.driver(guest)
         until(
             lambda: driver._receiver.assembler and len(driver._receiver.assembler._current.frames) == frames,
             "its frames",
@@ -425,54 +427,54 @@ def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair)
         assert engine.service._sender.sent_bytes - sent < PAGE
         engine.gate.let_go()
         engine.committed()
-        assert standby.replica(guest).equal
+        assert secondary.replica(guest).equal
         engine.stop()
 
 
 def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair) -> None:
     """The guest's host has another boot ID, so the secondary can neither kill it nor verify that it is dead."""
     guest = pair.guest()
-    standby = pair.standby()
+    secondary = pair.secondary()
     elsewhere = replace(guest.info, host=replace(guest.info.host, boot_id="another"))
-    engine = pair.engine(guest, standby, info=elsewhere)
+    engine = pair.engine(guest, secondary, info=elsewhere)
     engine.wait("protected")
     engine.committed()
     guest.kill()
-    standby.wait(guest, "failed")
-    assert "--fence-command" in standby.alarm(guest)
-    assert "The primary is not fenced" in standby.alarm(guest)
-    standby.service.stop()
-    until(lambda: standby.driver(guest).machine.exit.logged, "the warning about the only copy")
-    assert not standby.thread.over
-    assert "active" not in standby.states
-    standby.service.failover(guest.info.uuid)
-    until(lambda: "active" in standby.states, "the failover, after which the secondary exits")
+    secondary.wait(guest, "failed")
+    assert "--fence-command" in secondary.alarm(guest)
+    assert "The primary is not fenced" in secondary.alarm(guest)
+    secondary.service.stop()
+    until(lambda: secondary.driver(guest).machine.exit.logged, "the warning about the only copy")
+    assert not secondary.thread.over
+    assert "active" not in secondary.states
+    secondary.service.failover(guest.info.uuid)
+    until(lambda: "active" in secondary.states, "the failover, after which the secondary exits")
 
 
 def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair) -> None:
     """`checkpointd discard` sends this command."""
-    guest, standby = pair.guest(disk=MIB), pair.standby()
-    engine = pair.engine(guest, standby, info=replace(guest.info, host=replace(guest.info.host, boot_id="another")))
+    guest, secondary = pair.guest(disk=MIB), pair.secondary()
+    engine = pair.engine(guest, secondary, info=replace(guest.info, host=replace(guest.info.host, boot_id="another")))
     engine.wait("protected")
     engine.committed()
     guest.kill()
-    standby.wait(guest, "failed")  # there is no fence
-    standby.service.stop()
-    standby.service.release(guest.info.uuid, "discarded", replica=True)
-    standby.thread.join()
+    secondary.wait(guest, "failed")  # there is no fence
+    secondary.service.stop()
+    secondary.service.release(guest.info.uuid, "discarded", replica=True)
+    secondary.thread.join()
 
 
 def test_daemon_crash_writes_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    guest, standby, engine = pair.protected()
+    guest, secondary, engine = pair.protected()
 
     def bug(*_: object, **__: object) -> None:
         raise ZeroDivisionError("planted")
 
     monkeypatch.setattr(engine.service._memory, "take", bug)
     until(lambda: engine.thread.over, "the engine's exit")
-    standby.service._server.post(bug)
-    until(lambda: standby.thread.over, "the secondary's exit")
-    engine.thread.error = standby.thread.error = None  # both errors are expected
+    secondary.service._server.post(bug)
+    until(lambda: secondary.thread.over, "the secondary's exit")
+    engine.thread.error = secondary.thread.error = None  # both errors are expected
     for role, event in {"primary-4": "Acked(", "secondary": "PartComplete("}.items():
         report = (pair.directory / "state" / f"failure-{role}.txt").read_text()
         for part in ("ZeroDivisionError: planted", f"last events of {guest.info.name}", event, "Current thread"):
@@ -491,6 +493,6 @@ def test_status_before_protected_is_announced_shows_no_stale_duration(
         announce(engine, before)
 
     monkeypatch.setattr(service.PrimaryService, "_publish_state", status_first)
-    pair.engine(pair.guest(), pair.standby())
+    pair.engine(pair.guest(), pair.secondary())
     until(lambda: any(status.state == "protected" for _, status in seen), "protection")
     assert all(status.since >= now for now, status in seen)

@@ -22,21 +22,21 @@ TIMEOUT = 60.0  # s; expires only if the test fails
 
 
 def test_stalled_epochs_release_output_after_the_maximum_delay(pair: Pair) -> None:
-    guest, standby, engine = pair.protected(max_output_delay=500 * MS)
+    guest, secondary, engine = pair.protected(max_output_delay=500 * MS)
     client = guest.client("user")
     engine.gate.hold(lambda header: True)
     assert client.set("key", "value").version == 1
-    assert standby.state(guest) != "standby", "the replica must be invalid before the reply is released"
+    assert secondary.state(guest) != "standby", "the replica must be invalid before the reply is released"
     assert "invalidating" in engine.states
     engine.gate.let_go()
     engine.wait("protected")
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> None:
     # The guest's working set fits an arena.
-    guest, standby, engine = pair.protected("dirty:800@20", 8 << 20, max_output_delay=500 * MS)
+    guest, secondary, engine = pair.protected("dirty:800@20", 8 << 20, max_output_delay=500 * MS)
     sent = engine.service._sender.sent_bytes
     toolstack.pause(guest.info)  # its memory no longer changes
     engine.committed()
@@ -47,7 +47,7 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     engine.wait("protected")
     engine.committed()
     assert engine.service._sender.sent_bytes - before < sent / 10
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair) -> None:
@@ -78,8 +78,8 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair)
         table.replace("suspend", suspend)
         table.replace("resume", resume)
 
-    guest, standby = pair.guest(), pair.standby()
-    engine = pair.engine(guest, standby, tap=disk)
+    guest, secondary = pair.guest(), pair.secondary()
+    engine = pair.engine(guest, secondary, tap=disk)
     for request in (1, 2):  # a single timeout could be a coincidence
         engine.wait("protected")
         with engine.no_epochs():
@@ -91,7 +91,9 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair)
     assert engine.thread.ending.exit_code == UnsupportedGuestError.exit_code
     assert "on the network" in str(engine.thread.ending.reason)
     assert not toolstack.query(guest.info).buffering
-    assert standby.driver(guest).machine.committed is None, "the replica must be invalid before the request is released"
+    assert secondary.driver(guest).machine.committed is None, (
+        "the replica must be invalid before the request is released"
+    )
 
 
 def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_path: Path) -> None:

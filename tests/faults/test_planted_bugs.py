@@ -27,7 +27,7 @@ from checkpointd.wire.frames import Kind
 from tests.support.fakes import parts
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
-from tests.support.rigs.pair import MS, Guest, Pair, Standby, Table
+from tests.support.rigs.pair import MS, Guest, Pair, Secondary, Table
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
@@ -63,7 +63,7 @@ class StaleMappings:
 def test_mapping_cache_without_invalidation_is_detected(pair: Pair, planted: bool) -> None:
     """A page that is ballooned out and in again gets a new frame, but a stale mapping shows the old one."""
     plants: list[StaleMappings] = []
-    guest, standby, engine = pair.protected("dirty:64@50", tap=lambda table: plants.append(StaleMappings(table)))
+    guest, secondary, engine = pair.protected("dirty:64@50", tap=lambda table: plants.append(StaleMappings(table)))
     (plant,) = plants
     # A guest cannot exceed its allocation, so balloon one page out permanently to get a spare frame.
     spare = _unwritten(guest)
@@ -75,7 +75,7 @@ def test_mapping_cache_without_invalidation_is_detected(pair: Pair, planted: boo
         assert toolstack.balloon_out(guest.info, [page]) == 1
         assert toolstack.balloon_in(guest.info, [page]) == 1
     engine.committed()
-    assert_detected(standby.replica(guest).difference, planted)
+    assert_detected(secondary.replica(guest).difference, planted)
 
 
 def _written(guest: Guest) -> int:
@@ -101,7 +101,7 @@ def _dirty_pages(guest: Guest) -> list[int]:
 @planted_or_not
 def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, planted: bool) -> None:
     """The digest of the staged data detects it before the commit. The part is then resent uncompressed."""
-    guest, standby, engine = pair.protected("dirty:64@50", compression="always")
+    guest, secondary, engine = pair.protected("dirty:64@50", compression="always")
     reducer = engine.service._sender._compressor
     assert reducer is not None
     reduce = reducer.compress
@@ -116,9 +116,9 @@ def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, plante
         reducer.compress = twice  # type: ignore[method-assign]  # the plant
     engine.committed()
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
     assert engine.machine.state == "protected"
-    refused = value_of(standby.metrics, "delta_parts_rejected_total", uuid=guest.info.uuid)
+    refused = value_of(secondary.metrics, "delta_parts_rejected_total", uuid=guest.info.uuid)
     assert_detected("refused" if refused else "", planted)
 
 
@@ -128,8 +128,8 @@ def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, plante
 @planted_or_not
 def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The native call refuses an arena whose epoch is not acknowledged."""
-    guest, standby, engine = pair.protected("dirty:16@50")
-    acks = standby.acks(guest)
+    guest, secondary, engine = pair.protected("dirty:16@50")
+    acks = secondary.acks(guest)
     delivered = InFlightParts.delivered
 
     def too_early(self: InFlightParts, epoch: int, part: int, now: int, *, complete: bool = True) -> bool:
@@ -151,13 +151,13 @@ def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monke
     until(lambda: engine.machine.in_flight == 2, "both arenas in flight")
     acks.lose = False
     engine.committed()
-    assert_detected(standby.replica(guest).difference, planted)
+    assert_detected(secondary.replica(guest).difference, planted)
 
 
 @planted_or_not
 def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bool) -> None:
     """Two epochs are staged into the same memory, bypassing the native check. The staged digest detects it."""
-    guest, standby, engine = pair.protected("dirty:16@200", compression="off")  # send the arena's bytes unchanged
+    guest, secondary, engine = pair.protected("dirty:16@200", compression="off")  # send the arena's bytes unchanged
     taker = engine.service._memory
     with engine.at_rest():
         held = engine.epoch
@@ -167,11 +167,11 @@ def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bo
     until(lambda: engine.epoch == held + 2, "a second epoch staged")
     engine.gate.let_go()
     if planted:
-        until(lambda: standby.alarm(guest), "the secondary's alarm")
-        assert held not in (standby.driver(guest).machine.committed, engine.acked)
+        until(lambda: secondary.alarm(guest), "the secondary's alarm")
+        assert held not in (secondary.driver(guest).machine.committed, engine.acked)
     else:
         engine.committed()
-    assert_detected(standby.alarm(guest) or standby.replica(guest).difference, planted)
+    assert_detected(secondary.alarm(guest) or secondary.replica(guest).difference, planted)
 
 
 # -------------------------------------------------------------------- dirty bits
@@ -183,7 +183,7 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
     pair: Pair, planted: bool, audit_pages: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An aborted epoch counts as sent, so its dirty bits are lost. The oracle or the audit detects the stale pages."""
-    guest, standby, engine = pair.protected(audit_pages=audit_pages)
+    guest, secondary, engine = pair.protected(audit_pages=audit_pages)
 
     understand = PrimaryMachine._dispatch
 
@@ -205,11 +205,11 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
     engine.acked_beyond(2)
     assert failpoints.armed()[0].hits >= 1, "no send was aborted"
     if planted and audit_pages:
-        until(lambda: standby.alarm(guest), "the secondary's alarm")
-        assert_detected(standby.alarm(guest), planted)
+        until(lambda: secondary.alarm(guest), "the secondary's alarm")
+        assert_detected(secondary.alarm(guest), planted)
         return
     engine.committed()
-    assert_detected(standby.alarm(guest) or standby.replica(guest).difference, planted)
+    assert_detected(secondary.alarm(guest) or secondary.replica(guest).difference, planted)
 
 
 @planted_or_not
@@ -217,7 +217,7 @@ def test_dirty_pages_dropped_with_a_lost_session_are_detected(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A session ends with an epoch in flight, and the next one trusts the old log. The oracle finds stale pages."""
-    guest, standby, engine = pair.protected(audit_pages=0)
+    guest, secondary, engine = pair.protected(audit_pages=0)
     if planted:
         monkeypatch.setattr(DirtySet, "mark_all", lambda _: None)
         monkeypatch.setattr(DirtySet, "requeue_all", _drop)
@@ -227,13 +227,13 @@ def test_dirty_pages_dropped_with_a_lost_session_are_detected(
         engine.gate.hold(lambda header: header.epoch == held and header.kind is Kind.PART_END)
     until(lambda: engine.gate.waiting, "an epoch held at its end")
     session = engine.service._peer.session
-    driver = standby.driver(guest)
-    standby.service._server.post(lambda: driver._send(messages.ResyncRequest("a test asks")))
+    driver = secondary.driver(guest)
+    secondary.service._server.post(lambda: driver._send(messages.ResyncRequest("a test asks")))
     until(lambda: engine.service._peer.session is not session, "a new session")
     engine.gate.let_go()
     engine.wait("protected")
     engine.committed()
-    assert_detected(standby.replica(guest).difference, planted)
+    assert_detected(secondary.replica(guest).difference, planted)
 
 
 def _drop(dirty: DirtySet) -> None:
@@ -268,7 +268,7 @@ class LostDirtyBits:
 def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
     """The audit detects it. The replica is invalidated, and is correct after a full sync."""
     plants: list[LostDirtyBits] = []
-    guest, standby, engine = pair.protected(
+    guest, secondary, engine = pair.protected(
         tap=lambda table: plants.append(LostDirtyBits(table)), audit_pages=32, interval=10 * MS
     )
     (plant,) = plants
@@ -279,13 +279,13 @@ def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
     if planted:
         until(lambda: engine.service._peer.session is not session, "a new session")
         assert plant.missed
-        assert "invalidated" in standby.states
+        assert "invalidated" in secondary.states
     else:
         engine.acked_beyond(guest.info.nr_pfns // 32 + 1)  # a full pass of the audit
-    found = standby.alarm(guest)
+    found = secondary.alarm(guest)
     engine.wait("protected")
     engine.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
     assert_detected(found, planted)
 
 
@@ -295,7 +295,7 @@ def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
 @planted_or_not
 def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -> None:
     """A client receives a reply from an epoch that is lost with its host, so the write vanishes in the failover."""
-    guest, standby, engine = pair.protected()
+    guest, secondary, engine = pair.protected()
     checker = KvChecker()
     client, checked = guest.client("writer"), "writer.key"
     checker.answer("set", checked, "old", client.set(checked, "old"))
@@ -324,14 +324,14 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
     else:
         checker.timed_out("set", checked, "new")
     guest.kill()
-    standby.wait(guest, "active")
+    secondary.wait(guest, "active")
     checker.answer("get", checked, "", guest.client("reader").get(checked))
     assert_detected("; ".join(checker.violations), planted)
 
 
-def _steps(standby: Standby, guest: Guest) -> dict[int, int]:
+def _steps(secondary: Secondary, guest: Guest) -> dict[int, int]:
     """Return a dictionary that records the guest's step at each epoch that the secondary commits from now on."""
-    worker, steps = standby.driver(guest)._worker, {}
+    worker, steps = secondary.driver(guest)._worker, {}
     commit = worker.commit
 
     def recording(part: Part) -> Any:
@@ -342,9 +342,9 @@ def _steps(standby: Standby, guest: Guest) -> dict[int, int]:
     return steps
 
 
-def _commit_at_start(standby: Standby, guest: Guest) -> None:
+def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
     """Plant the bug: keep the received frames of the unacknowledged epoch, and apply them before the failover."""
-    driver = standby.driver(guest)
+    driver = secondary.driver(guest)
     worker = driver._worker
     start = worker.start
     assert driver._receiver.assembler is not None
@@ -378,24 +378,24 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
     """The secondary has all pages of an epoch, but not its end frame. The guest would start from an unacknowledged
     state. If the context is missing too, it does not match the pages, and the hypervisor refuses to start the guest.
     """
-    guest, standby, engine = pair.protected("dirty:64@200", audit_pages=0)
-    acks, steps = standby.acks(guest), _steps(standby, guest)
+    guest, secondary, engine = pair.protected("dirty:64@200", audit_pages=0)
+    acks, steps = secondary.acks(guest), _steps(secondary, guest)
     if planted:
-        _commit_at_start(standby, guest)
+        _commit_at_start(secondary, guest)
     engine.acked_beyond(2)
     with engine.at_rest():
         held = engine.epoch
         engine.gate.hold(lambda header: header.epoch > held or (header.epoch == held and header.kind is cut))
     until(lambda: engine.gate.waiting, "an epoch cut short")
-    driver = standby.driver(guest)
+    driver = secondary.driver(guest)
     until(lambda: _arrived(driver._receiver.assembler, held), "its pages on the secondary")
     guest.kill()
-    standby.wait(guest, "active", "failed")
+    secondary.wait(guest, "active", "failed")
     found = ""
-    if standby.state(guest) == "failed":
-        found = standby.alarm(guest)
+    if secondary.state(guest) == "failed":
+        found = secondary.alarm(guest)
         assert "torn" in found
-        standby.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
+        secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
     else:
         began = inputlog.read(guest.logs[1]).base_step
         if began != steps[max(acks.sent)]:
@@ -406,8 +406,8 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
 @planted_or_not
 def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     """The secondary commits the memory of each epoch, but keeps the device state of the first."""
-    guest, standby, engine = pair.protected("dirty:64@200")
-    worker = standby.driver(guest)._worker
+    guest, secondary, engine = pair.protected("dirty:64@200")
+    worker = secondary.driver(guest)._worker
     commit = worker.commit
     first = worker._ensure_replica().devices
 
@@ -418,13 +418,13 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     if planted:
         worker.commit = forgetful  # type: ignore[method-assign]  # the plant
     engine.committed()
-    found = standby.replica(guest).difference
+    found = secondary.replica(guest).difference
     guest.kill()
-    standby.wait(guest, "active", "failed")
-    if standby.state(guest) == "failed":
-        assert "its device state does not match its memory" in standby.alarm(guest)
-        standby.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
-    assert (standby.state(guest) == "failed") == bool(found)
+    secondary.wait(guest, "active", "failed")
+    if secondary.state(guest) == "failed":
+        assert "its device state does not match its memory" in secondary.alarm(guest)
+        secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
+    assert (secondary.state(guest) == "failed") == bool(found)
     assert_detected(found, planted)
 
 

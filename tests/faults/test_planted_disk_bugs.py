@@ -22,7 +22,7 @@ from checkpointd.secondary.disk.writes import WriteSet
 from checkpointd.secondary.receive.assembler import PartBuffer
 from checkpointd.wire.frames import BytesLike, Header, Kind
 from tests.support.processes import until
-from tests.support.rigs.pair import Guest, Pair, Standby
+from tests.support.rigs.pair import Guest, Pair, Secondary
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
@@ -54,8 +54,8 @@ def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: b
             wait_writes(guest)
         return int(original(*arguments))
 
-    guest, standby, engine = pair.protected(LOAD, disk=SIZE, tap=lambda table: table.replace("suspend", suspend))
-    assert standby.replica(guest).equal
+    guest, secondary, engine = pair.protected(LOAD, disk=SIZE, tap=lambda table: table.replace("suspend", suspend))
+    assert secondary.replica(guest).equal
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.write_log
     if planted:
@@ -64,13 +64,13 @@ def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: b
         early.append(0)
         until(lambda: len(early) > 1, "a pause")
     engine.committed()
-    assert_detected(standby.replica(guest).difference, planted)
+    assert_detected(secondary.replica(guest).difference, planted)
 
 
 @planted_or_not
 def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A frame is lost in transit. The secondary must request it again instead of acknowledging the epoch."""
-    guest, standby, engine = pair.protected(LOAD, disk=SIZE)
+    guest, secondary, engine = pair.protected(LOAD, disk=SIZE)
     send, lost = engine.gate.send, set[tuple[int, int, int]]()
 
     def losing(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
@@ -94,7 +94,7 @@ def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, m
     engine.gate.send = losing  # type: ignore[method-assign]  # the fault
     until(lambda: lost, "a frame of writes")
     engine.committed()
-    assert_detected(standby.replica(guest).difference, planted)
+    assert_detected(secondary.replica(guest).difference, planted)
 
 
 @planted_or_not
@@ -108,8 +108,8 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     """
     if planted:
         monkeypatch.setattr(DiskStore, "_write_ahead", lambda self, batch: None)
-    guest, standby, engine = pair.protected(LOAD, disk=SIZE)
-    journal, volume = standby.journal(guest), standby.volume(guest)
+    guest, secondary, engine = pair.protected(LOAD, disk=SIZE)
+    journal, volume = secondary.journal(guest), secondary.volume(guest)
     left = tmp_path / "journal-left", tmp_path / "volume-left"
     write_volumes = DiskStore._write_volumes
     gone = threading.Event()
@@ -145,11 +145,11 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     therefore invalidate its replica before it writes to the volumes. If the primary dies during the resync, there must
     be no failover.
     """
-    guest, standby = pair.guest(WIDE, disk=SIZE), pair.standby(disk_journal=JOURNAL)
-    engine = pair.engine(guest, standby)
+    guest, secondary = pair.guest(WIDE, disk=SIZE), pair.secondary(disk_journal=JOURNAL)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
-    disks = standby.driver(guest)._worker.disks
+    disks = secondary.driver(guest)._worker.disks
     admit = GuestDisks.admit
     if planted:
         monkeypatch.setattr(
@@ -166,13 +166,13 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     engine.gate.hold(lambda header: in_resync())
     until(in_resync, "the resync")
     guest.kill()
-    until(lambda: standby.state(guest) in ("failed", "active") or _has_no_replica(standby, guest), "a decision")
-    found = standby.alarm(guest) if standby.state(guest) == "failed" else ""
-    assert standby.state(guest) != "active"
-    standby.stop_without_waiting()
+    until(lambda: secondary.state(guest) in ("failed", "active") or _has_no_replica(secondary, guest), "a decision")
+    found = secondary.alarm(guest) if secondary.state(guest) == "failed" else ""
+    assert secondary.state(guest) != "active"
+    secondary.stop_without_waiting()
     assert_detected(found, planted)
 
 
-def _has_no_replica(standby: Standby, guest: Guest) -> bool:
-    timed_out = getattr(standby.driver(guest).status().reason, "code", None) in ("peer-timeout", "sync-interrupted")
-    return timed_out and standby.state(guest) == "syncing"
+def _has_no_replica(secondary: Secondary, guest: Guest) -> bool:
+    timed_out = getattr(secondary.driver(guest).status().reason, "code", None) in ("peer-timeout", "sync-interrupted")
+    return timed_out and secondary.state(guest) == "syncing"

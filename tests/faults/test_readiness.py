@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.fakes.scripts import script
 from tests.support.processes import until
-from tests.support.rigs.pair import Guest, Pair, Standby
+from tests.support.rigs.pair import Guest, Pair, Secondary
 
 PYTHON = sys.executable
 
@@ -27,29 +27,29 @@ def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def protected(pair: Pair) -> tuple[Guest, Standby]:
-    guest, standby = pair.guest(), pair.standby()
-    pair.engine(guest, standby).wait("protected")
-    standby.wait(guest, "standby")
-    until(lambda: standby.service.not_ready() == [], "readiness")
-    return guest, standby
+def protected(pair: Pair) -> tuple[Guest, Secondary]:
+    guest, secondary = pair.guest(), pair.secondary()
+    pair.engine(guest, secondary).wait("protected")
+    secondary.wait(guest, "standby")
+    until(lambda: secondary.service.not_ready() == [], "readiness")
+    return guest, secondary
 
 
 def check_readiness_follows(
-    standby: Standby, expected: str, remove: Callable[[], object], restore: Callable[[], object]
+    secondary: Secondary, expected: str, remove: Callable[[], object], restore: Callable[[], object]
 ) -> None:
     remove()
-    until(lambda: expected in str(standby.service.not_ready()), f"not ready: {expected}")
+    until(lambda: expected in str(secondary.service.not_ready()), f"not ready: {expected}")
     restore()
-    until(lambda: standby.service.not_ready() == [], "readiness after the repair")
+    until(lambda: secondary.service.not_ready() == [], "readiness after the repair")
 
 
 def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, python: Path) -> None:
-    guest, standby = protected(pair)
+    guest, secondary = protected(pair)
     away = python.with_name("away")
-    check_readiness_follows(standby, "No such file", lambda: python.rename(away), lambda: away.rename(python))
+    check_readiness_follows(secondary, "No such file", lambda: python.rename(away), lambda: away.rename(python))
     check_readiness_follows(
-        standby,
+        secondary,
         "No module named 'encodings'",
         lambda: script(python, f'PYTHONHOME=/nonexistent exec {PYTHON} "$@"'),
         lambda: script(python, f'exec {PYTHON} "$@"'),
@@ -61,16 +61,16 @@ def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, pyt
             namespace.rename(away)
         namespace.touch()
 
-    check_readiness_follows(standby, f"Cannot create {namespace}", clear, namespace.unlink)
+    check_readiness_follows(secondary, f"Cannot create {namespace}", clear, namespace.unlink)
     guest.kill()
-    standby.wait(guest, "active")
+    secondary.wait(guest, "active")
 
 
 def test_prepared_host_process_is_replaced_after_a_kill(pair: Pair, python: Path) -> None:
-    guest, standby = protected(pair)
+    guest, secondary = protected(pair)
 
     def waiting() -> int:
-        incoming = standby.driver(guest)._worker._restorer._incoming  # type: ignore[attr-defined]  # an EmbeddedRestorer
+        incoming = secondary.driver(guest)._worker._restorer._incoming  # type: ignore[attr-defined]  # an EmbeddedRestorer
         return int(incoming._process.pid) if incoming is not None else 0
 
     until(waiting, "the prepared host process")
@@ -78,4 +78,4 @@ def test_prepared_host_process_is_replaced_after_a_kill(pair: Pair, python: Path
     os.kill(first, signal.SIGKILL)
     until(lambda: waiting() not in (0, first), "its replacement")
     guest.kill()
-    standby.wait(guest, "active")
+    secondary.wait(guest, "active")

@@ -19,7 +19,7 @@ from checkpointd.secondary.disk.recovery import recover
 from checkpointd.wire.frames import Header, Kind
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
-from tests.support.rigs.pair import Engine, Gate, Guest, Pair, Standby
+from tests.support.rigs.pair import Engine, Gate, Guest, Pair, Secondary
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,19 +52,19 @@ def change(guest: Guest, regions: range) -> None:
             os.pwrite(disk.fileno(), Random(region + len(regions)).randbytes(MIB), region * MIB)
 
 
-def outdated_standby(pair: Pair, guest: Guest, **options: Any) -> Standby:
+def outdated_standby(pair: Pair, guest: Guest, **options: Any) -> Secondary:
     """Return a new secondary process with a consistent disk that differs from the guest's in all regions but one."""
-    standby = pair.standby(**OPTIONS)
-    engine = pair.engine(guest, standby)
+    secondary = pair.secondary(**OPTIONS)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     until(lambda: engine.domain.disks and engine.domain.disks.write_log.synced, "the synced epoch")
     engine.stop()
-    standby.stop()
+    secondary.stop()
     change(guest, range(REGIONS - 1))
-    return pair.standby(**OPTIONS, **options)
+    return pair.secondary(**OPTIONS, **options)
 
 
-def stalled(pair: Pair, guest: Guest, standby: Standby, monkeypatch: pytest.MonkeyPatch) -> Engine:
+def stalled(pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.MonkeyPatch) -> Engine:
     """Start an engine, and return it once its link has stalled after STOP bytes."""
 
     def held(gate: Gate, header: Header) -> bool:
@@ -72,7 +72,7 @@ def stalled(pair: Pair, guest: Guest, standby: Standby, monkeypatch: pytest.Monk
 
     with monkeypatch.context() as patch:
         patch.setattr(Gate, "_held", held)
-        engine = pair.engine(guest, standby)
+        engine = pair.engine(guest, secondary)
         engine.gate.hold(lambda header: held(engine.gate, header))
     until(lambda: engine.gate.waiting, "the stall")
     return engine
@@ -91,9 +91,9 @@ def guest(pair: Pair) -> Guest:
 def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
     pair: Pair, guest: Guest, first_copy: bool, lost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    standby = pair.standby(**OPTIONS) if first_copy else outdated_standby(pair, guest)
-    engine = stalled(pair, guest, standby, monkeypatch)
-    volume, disks = standby.volume(guest), type(engine.domain.disks)
+    secondary = pair.secondary(**OPTIONS) if first_copy else outdated_standby(pair, guest)
+    engine = stalled(pair, guest, secondary, monkeypatch)
+    volume, disks = secondary.volume(guest), type(engine.domain.disks)
     counted = {"compared": 0, "copied": 0, "read on the secondary": 0}
 
     def count(owner: Any, method: str, what: str, size: Any) -> None:
@@ -106,10 +106,10 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
         monkeypatch.setattr(owner, method, counting)
 
     if lost == "secondary":
-        standby.stop_without_waiting()
-        standby.stop()
+        secondary.stop_without_waiting()
+        secondary.stop()
     elif lost == "link":
-        link = standby.acks(guest)
+        link = secondary.acks(guest)
         link.mute = True
         with monkeypatch.context() as patch:
             patch.setattr(machine, "FULL_SYNC_TIMEOUT_FACTOR", 0)  # the timeout expires immediately
@@ -117,7 +117,7 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
     else:
         engine.gate.let_go = lambda: None  # type: ignore[method-assign]  # nothing more may leave
         engine.stop()
-        standby.driver(guest)._worker.disks.sync()
+        secondary.driver(guest)._worker.disks.sync()
     count(disks, "read", "compared", lambda *_: MIB)
     count(disks, "copy", "copied", lambda _, __, regions: len(regions) * MIB)
     count(DirectFile, "read", "read on the secondary", lambda file, _, length: length * (file.name == str(volume)))
@@ -127,9 +127,9 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
         engine.gate.let_go()
     elif lost == "secondary":
         engine.gate.let_go()
-        standby = pair.standby(**OPTIONS, control_port=standby.ports[0], bulk_port=standby.ports[1])
+        secondary = pair.secondary(**OPTIONS, control_port=secondary.ports[0], bulk_port=secondary.ports[1])
     else:
-        engine = pair.engine(guest, standby)
+        engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
     counted["sent"] = engine.gate.disk_bytes - sent
@@ -144,20 +144,22 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     pair: Pair, guest: Guest, overflow: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = disk_of(guest).read_bytes()
-    standby = outdated_standby(pair, guest, disk_undo_log=STOP // 2 if overflow else 2 * STOP)
-    stalled(pair, guest, standby, monkeypatch)
-    until(lambda: value_of(standby.metrics, "disks_resynced_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync")
-    assert value_of(standby.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow
-    volume = standby.volume(guest)
+    secondary = outdated_standby(pair, guest, disk_undo_log=STOP // 2 if overflow else 2 * STOP)
+    stalled(pair, guest, secondary, monkeypatch)
+    until(
+        lambda: value_of(secondary.metrics, "disks_resynced_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync"
+    )
+    assert value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow
+    volume = secondary.volume(guest)
     host_dir = EmbeddedHypervisor("secondary", guest.run_dir).records(pair.directory / "state").host_dir
     guest.kill()
-    standby.stop_without_waiting()
-    standby.stop()
-    standby = pair.standby(**OPTIONS)
+    secondary.stop_without_waiting()
+    secondary.stop()
+    secondary = pair.secondary(**OPTIONS)
 
     def reports(state: str, *, alert: bool) -> bool:
-        disks = standby.driver(guest).status().disks
-        overflowed = value_of(standby.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid)
+        disks = secondary.driver(guest).status().disks
+        overflowed = value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid)
         return (disks and disks.state, overflowed) == (state, alert)
 
     until(lambda: reports("inconsistent", alert=overflow), "the state that the previous process has left")

@@ -31,7 +31,7 @@ from checkpointd.preflight.local_checks import exit_code, run_checks
 from checkpointd.preflight.result import CheckResult, Verdict
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
 from checkpointd.wire.keys import loopback_pair
-from tests.support.rigs.pair import Guest, Pair, Standby
+from tests.support.rigs.pair import Guest, Pair, Secondary
 
 
 @pytest.fixture
@@ -40,8 +40,8 @@ def guest(pair: Pair) -> Guest:
 
 
 @pytest.fixture
-def standby(pair: Pair) -> Standby:
-    return pair.standby()
+def secondary(pair: Pair) -> Secondary:
+    return pair.secondary()
 
 
 def check(pair: Pair, ports: tuple[int, int], timeout: float = TIMEOUT, **options: Any) -> list[CheckResult]:
@@ -77,81 +77,81 @@ def refused(results: list[CheckResult]) -> dict[str, CheckResult]:
     return {result.name: result for result in results if result.verdict is Verdict.REFUSED}
 
 
-def test_check_passes_and_leaves_no_state(pair: Pair, guest: Guest, standby: Standby) -> None:
-    results = check(pair, standby.ports)
+def test_check_passes_and_leaves_no_state(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+    results = check(pair, secondary.ports)
     assert not refused(results), results
     assert exit_code(results) == 0
     assert {"domain", "ports", "versions", "peer memory", "clock"} <= {result.name for result in results}
-    assert standby.service.status().domains == ()  # no session, no domain
+    assert secondary.service.status().domains == ()  # no session, no domain
     view = toolstack.query(guest.info)
     assert not view.engine
     assert not view.buffering
 
 
-def test_check_does_not_disturb_protection(pair: Pair, guest: Guest, standby: Standby) -> None:
-    engine = pair.engine(guest, standby)
+def test_check_does_not_disturb_protection(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
-    results = check(pair, standby.ports)
+    results = check(pair, secondary.ports)
     assert exit_code(results) == DomainBusyError.exit_code
     assert set(refused(results)) == {"engine"}
     engine.acked_beyond(2)
-    assert standby.state(guest) == "standby"
+    assert secondary.state(guest) == "standby"
 
 
-def test_missing_or_paused_guest_is_refused(pair: Pair, guest: Guest, standby: Standby) -> None:
-    results = check(pair, standby.ports, domid=5)
+def test_missing_or_paused_guest_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+    results = check(pair, secondary.ports, domid=5)
     assert exit_code(results) == NoSuchDomainError.exit_code
     assert set(refused(results)) == {"domain"}
     toolstack.pause(guest.info)
-    assert set(refused(check(pair, standby.ports))) == {"state"}
+    assert set(refused(check(pair, secondary.ports))) == {"state"}
 
 
-def test_failed_over_guest_passes_and_its_copy_is_refused(pair: Pair, guest: Guest, standby: Standby) -> None:
-    engine = pair.engine(guest, standby)
+def test_failed_over_guest_passes_and_its_copy_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
     guest.kill()
-    standby.wait(guest, "active")
+    secondary.wait(guest, "active")
     engine.thread.join()
     hypervisor = EmbeddedHypervisor("secondary", pair.directory / "run")
     assert hypervisor.find(uuid=guest.info.uuid)
-    results = check(pair, standby.ports, namespace="secondary")
+    results = check(pair, secondary.ports, namespace="secondary")
     assert not refused(results), results
     with copy_of(guest):
-        assert set(refused(check(pair, standby.ports))) == {"peer guest"}
+        assert set(refused(check(pair, secondary.ports))) == {"peer guest"}
 
 
-def test_copy_of_a_protected_guest_is_refused(pair: Pair, guest: Guest, standby: Standby) -> None:
-    engine = pair.engine(guest, standby)
+def test_copy_of_a_protected_guest_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     with copy_of(guest, domid=5):
-        there = refused(check(pair, standby.ports, domid=5))["peer guest"]
+        there = refused(check(pair, secondary.ports, domid=5))["peer guest"]
     assert "from 127.0.0.1 (domain 4, guest-4)" in there.message
 
 
-def test_start_gate_query_reports_replica_and_running_guest(pair: Pair, guest: Guest, standby: Standby) -> None:
+def test_start_gate_query_reports_replica_and_running_guest(pair: Pair, guest: Guest, secondary: Secondary) -> None:
     """A rebooted host queries the secondary before it starts the guest from disks that may be stale."""
     state_dir = pair.directory / "state"
     public = loopback_pair(state_dir / "keys")[1].own().public
-    record = Ownership(guest.info.uuid, peer=PeerAddress("127.0.0.1", standby.ports[0], public.decode()))
+    record = Ownership(guest.info.uuid, peer=PeerAddress("127.0.0.1", secondary.ports[0], public.decode()))
 
     def objection() -> str | None:
         refusal = start_gate.query_peer(OwnershipStore(state_dir), record)
         return refusal.code if refusal else None
 
     assert objection() is None
-    engine = pair.engine(guest, standby)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     assert objection() == RefusalCode.REPLICA
     engine.committed()
     guest.kill()
-    standby.wait(guest, "active")
+    secondary.wait(guest, "active")
     engine.thread.join()
     assert objection() == RefusalCode.RUNNING
 
 
-def test_unreachable_port_is_refused(pair: Pair, guest: Guest, standby: Standby) -> None:
-    control, bulk = standby.ports
+def test_unreachable_port_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+    control, bulk = secondary.ports
     for ports in ((free_port(), bulk), (control, free_port())):
         results = check(pair, ports, timeout=1.0)
         assert set(refused(results)) == {"ports"}
@@ -164,36 +164,36 @@ def test_unreachable_port_is_refused(pair: Pair, guest: Guest, standby: Standby)
 
 
 def test_secondary_replies_again_after_a_failed_check(
-    pair: Pair, guest: Guest, standby: Standby, monkeypatch: pytest.MonkeyPatch
+    pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as broken:
         broken.setattr("checkpointd.secondary.preflight.answer", lambda *_, **__: 1 // 0)
-        failed = check(pair, standby.ports, timeout=0.5)
+        failed = check(pair, secondary.ports, timeout=0.5)
     assert exit_code(failed) == WireError.exit_code
-    assert exit_code(check(pair, standby.ports)) == 0
+    assert exit_code(check(pair, secondary.ports)) == 0
 
 
-def test_secondary_with_another_key_is_refused(pair: Pair, guest: Guest, standby: Standby, tmp_path: Path) -> None:
-    results = check(pair, standby.ports, timeout=1.0, state_dir=tmp_path / "elsewhere")
+def test_secondary_with_another_key_is_refused(pair: Pair, guest: Guest, secondary: Secondary, tmp_path: Path) -> None:
+    results = check(pair, secondary.ports, timeout=1.0, state_dir=tmp_path / "elsewhere")
     assert "key" in refused(results)["ports"].message
     assert set(refused(results)) == {"ports"}
 
 
-def test_buffers_and_mappings_are_capped_at_the_guest_size(pair: Pair, guest: Guest, standby: Standby) -> None:
-    results = check(pair, standby.ports, checkpoint_buffer=1 << 40, checkpoint_buffers=16, mapping_budget=1 << 40)
+def test_buffers_and_mappings_are_capped_at_the_guest_size(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+    results = check(pair, secondary.ports, checkpoint_buffer=1 << 40, checkpoint_buffers=16, mapping_budget=1 << 40)
     assert not refused(results)
 
 
-def test_missing_xen_is_refused(pair: Pair, standby: Standby) -> None:
-    results = check(pair, standby.ports, hypervisor="xen")
+def test_missing_xen_is_refused(pair: Pair, secondary: Secondary) -> None:
+    results = check(pair, secondary.ports, hypervisor="xen")
     assert exit_code(results) == HypervisorError.exit_code
     assert "hypervisor" in refused(results)
 
 
 def test_command_accepts_primary_options_and_prints_json(
-    pair: Pair, guest: Guest, standby: Standby, capsys: pytest.CaptureFixture[str]
+    pair: Pair, guest: Guest, secondary: Secondary, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    control, bulk = standby.ports
+    control, bulk = secondary.ports
     arguments = [
         *("check", guest.info.name, "--secondary", f"127.0.0.1:{control}:{bulk}"),
         *("--run-dir", str(pair.directory / "run"), "--state-dir", str(pair.directory / "state")),
@@ -210,7 +210,7 @@ def test_command_accepts_primary_options_and_prints_json(
 
 
 def test_incoming_domain_of_xl_is_not_taken_for_the_guest(
-    pair: Pair, guest: Guest, standby: Standby, monkeypatch: pytest.MonkeyPatch
+    pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         EmbeddedHypervisor,
@@ -218,7 +218,7 @@ def test_incoming_domain_of_xl_is_not_taken_for_the_guest(
         lambda _, info, promoted: migration_detect.is_guest(info.name, promoted=promoted),
     )
     kept = replace(guest.info, domid=7, name=f"{guest.info.name}--incoming")
-    monkeypatch.setattr(standby.service._hypervisor, "domains", lambda: [kept])
-    assert not refused(check(pair, standby.ports))
-    monkeypatch.setattr(standby.service._hypervisor, "domains", lambda: [replace(kept, name="web")])
-    assert set(refused(check(pair, standby.ports))) == {"peer guest"}
+    monkeypatch.setattr(secondary.service._hypervisor, "domains", lambda: [kept])
+    assert not refused(check(pair, secondary.ports))
+    monkeypatch.setattr(secondary.service._hypervisor, "domains", lambda: [replace(kept, name="web")])
+    assert set(refused(check(pair, secondary.ports))) == {"peer guest"}

@@ -34,36 +34,36 @@ ARENA_PAGES = 512  # all of the guest's memory
 def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> None:
     """Every page is known, so pre-copy stages no part. Its dirty bits must not stay in the arena."""
     guest = pair.guest()
-    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)  # no timeout between the engines
-    first = pair.engine(guest, standby)
+    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)  # no timeout between the engines
+    first = pair.engine(guest, secondary)
     first.wait("protected")
     first.committed()
     first.service._events.put(RuntimeError("the engine dies"))
     first.thread.join()
     assert first.service.status().role == "primary"  # the HTTP thread stops later, and may still call this
     first.stop()
-    second = pair.engine(guest, standby)
+    second = pair.engine(guest, secondary)
     second.wait("protected")
     second.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
     guest.client("after").set("k", "v")
     second.committed()
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 def test_newly_attached_engine_is_not_treated_as_stuck(pair: Pair, tmp_path: Path) -> None:
     """The secondary probes the host after the new engine has attached, but before its HELLO arrives."""
     guest = pair.guest()
-    standby = pair.standby(engine_restart_timeout=int(LIMIT) * 1000 * MS)
-    engine = pair.engine(guest, standby)
+    secondary = pair.secondary(engine_restart_timeout=int(LIMIT) * 1000 * MS)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
     engine.service._events.put(RuntimeError("the engine dies"))
     engine.thread.join()
     engine.stop()
     with closing(EmbeddedHypervisor("primary", tmp_path / "run").attach(guest.info.domid)):
-        standby.wait(guest, "engine-lost", "fencing", "active")
-        assert standby.state(guest) == "engine-lost"
+        secondary.wait(guest, "engine-lost", "fencing", "active")
+        assert secondary.state(guest) == "engine-lost"
 
 
 def test_checkpoint_clears_replica_digests(pair: Pair, tmp_path: Path) -> None:
@@ -95,8 +95,8 @@ def test_checkpoint_clears_replica_digests(pair: Pair, tmp_path: Path) -> None:
 def test_after_reboot_returns_new_domain(pair: Pair, tmp_path: Path) -> None:
     """The new domain does not exist yet when the old one ends."""
     guest = pair.guest()
-    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)
-    engine = pair.engine(guest, standby)
+    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     guest.transport().send(b"c 1 reboot")
     engine.thread.join()
@@ -114,7 +114,7 @@ def test_refusal_after_failover_skips_toolstack_and_records_peer_as_owner(pair: 
     uuid, records = guest.info.uuid, OwnershipStore(tmp_path / "state", "primary")
     old = records.update(uuid, lambda record: start_gate.adopted(record, guest.info, []))
     OwnershipStore(tmp_path / "state", "secondary").update(uuid, lambda _: old.failed_over(2))
-    engine = pair.engine(guest, pair.standby())
+    engine = pair.engine(guest, pair.secondary())
     engine.thread.join()
     ending = engine.thread.ending
     assert ending is not None
@@ -142,8 +142,8 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
     a HELLO_ACK of the old session must not start the full sync in the new one.
     """
     guest = pair.guest()
-    standby = pair.standby()
-    engine = pair.engine(guest, standby)
+    secondary = pair.secondary()
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     service = engine.service
     busy, go = threading.Event(), threading.Event()
@@ -156,7 +156,7 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
 
     service._memory.take = held  # type: ignore[method-assign]  # keeps the loop busy
     assert busy.wait(LIMIT)
-    me = standby.service._context.identity
+    me = secondary.service._context.identity
     welcome = messages.HelloAck(service._peer.session.number, 1, 1, 1, False, 1 << 30, me, 1, 1)
     for word in (messages.ResyncRequest("audit"), welcome, messages.ResyncRequest("audit")):
         service._deliver(word)
@@ -167,14 +167,14 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
     assert (
         sum(record.message.startswith("The secondary invalidated its replica: audit") for record in caplog.records) == 1
     )
-    assert standby.replica(guest).equal
+    assert secondary.replica(guest).equal
 
 
 def test_arena_larger_than_receive_buffer_aborts_protection(pair: Pair) -> None:
     """A full arena with its overhead would exceed the receive buffer at every attempt."""
     guest = pair.guest(memory=8 << 20)
-    standby = pair.standby(receive_buffer=4 << 20)
-    engine = pair.engine(guest, standby, checkpoint_buffer=4 << 20)
+    secondary = pair.secondary(receive_buffer=4 << 20)
+    engine = pair.engine(guest, secondary, checkpoint_buffer=4 << 20)
     engine.thread.join()
     assert engine.thread.ending is not None
     assert engine.thread.ending.reason.code == "receive-buffer-too-small"
@@ -185,21 +185,21 @@ def test_arena_larger_than_receive_buffer_invalidates_previous_replica(pair: Pai
     guest.
     """
     guest = pair.guest(memory=8 << 20)
-    standby = pair.standby(receive_buffer=5 << 20, peer_timeout=int(LIMIT) * 1000 * MS)
-    first = pair.engine(guest, standby, checkpoint_buffer=1 << 20)
+    secondary = pair.secondary(receive_buffer=5 << 20, peer_timeout=int(LIMIT) * 1000 * MS)
+    first = pair.engine(guest, secondary, checkpoint_buffer=1 << 20)
     first.wait("protected")
     first.service._events.put(RuntimeError("the engine dies"))
     first.thread.join()
     first.stop()
-    engine = pair.engine(guest, standby, checkpoint_buffer=4 << 20)
+    engine = pair.engine(guest, secondary, checkpoint_buffer=4 << 20)
     engine.thread.join()
-    standby.wait(guest, "invalidated")
+    secondary.wait(guest, "invalidated")
 
 
 def test_thread_start_failure_ends_engine_with_error(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the engine hung, because it never closed its links."""
     monkeypatch.setattr(Watchdog, "start", Mock(side_effect=RuntimeError("can't start new thread")))
-    engine = pair.engine(pair.guest(), pair.standby())
+    engine = pair.engine(pair.guest(), pair.secondary())
     engine.thread.join()
     assert str(engine.thread.error) == "can't start new thread"
     engine.thread.error = None
@@ -208,8 +208,8 @@ def test_thread_start_failure_ends_engine_with_error(pair: Pair, monkeypatch: py
 def test_sender_error_is_the_engines_error(pair: Pair) -> None:
     """The traceback references an arena, which therefore cannot be freed. That must not mask the original error."""
     guest = pair.guest()
-    standby = pair.standby(peer_timeout=int(LIMIT) * 1000 * MS)
-    engine = pair.engine(guest, standby)
+    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
 
     def broken(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
@@ -233,10 +233,10 @@ def test_watchdog_timeout_exceeds_idle_loop_period(pair: Pair, monkeypatch: pyte
 
     monkeypatch.setattr(service, "Watchdog", Watched)
     second = 1000 * MS
-    standby = pair.standby()
+    secondary = pair.secondary()
     engine = pair.engine(
         pair.guest(),
-        standby,
+        secondary,
         heartbeat=3 * second,
         peer_timeout=9 * second,
         stall_timeout=second,

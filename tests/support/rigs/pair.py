@@ -33,10 +33,10 @@ from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
-from checkpointd.primary import machine as protection
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.service import PrimaryService
-from checkpointd.secondary import machine as standby
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
 from checkpointd.util.proc import kill, start_time
@@ -235,7 +235,7 @@ class _Thread:
         assert self.over, f"{self._thread.name} does not end"
 
 
-class Standby:
+class Secondary:
     """A SecondaryService in a thread."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
@@ -255,7 +255,7 @@ class Standby:
                 "metrics": ListenAddress("127.0.0.1", 0),
                 **options,
             }
-            self.metrics = SecondaryMetrics(list(standby.SecondaryState))
+            self.metrics = SecondaryMetrics(list(SecondaryState))
             self.service = SecondaryService(
                 SecondaryOptions(state_dir=state, run_dir=directory / "run", **chosen),
                 EmbeddedHypervisor("secondary", directory / "run"),
@@ -265,7 +265,7 @@ class Standby:
             )
             self.states: list[str] = []
             self.service.on_state = lambda change: self.states.append(change.state)
-            self.thread = _Thread("standby", self.service.run)
+            self.thread = _Thread("secondary", self.service.run)
             self.thread.start()
             self._stack = stack.pop_all()
 
@@ -384,14 +384,14 @@ class Engine:
             if tap:
                 tap(self._table)
             volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
-            standby = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
+            address = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
             record = records.update(
                 guest.info.uuid,
-                lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(standby, domain.info.disks),
+                lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(address, domain.info.disks),
             )
             block = records.reserve_epochs(guest.info.uuid)
             self.gate = Gate(context, endpoint, own.own())
-            self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(protection.PrimaryState))
+            self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(PrimaryState))
             self.service = PrimaryService(
                 PrimaryOptions(
                     domid=guest.info.domid,
@@ -456,7 +456,7 @@ class Engine:
             time.sleep(POLL)
 
     @property
-    def machine(self) -> protection.PrimaryMachine:
+    def machine(self) -> PrimaryMachine:
         return self.service._machine
 
     @property
@@ -509,13 +509,13 @@ class Pair:
         self._stack.callback(guest.close)
         return guest
 
-    def standby(self, **options: Any) -> Standby:
-        made = Standby(self.directory, **options)
+    def secondary(self, **options: Any) -> Secondary:
+        made = Secondary(self.directory, **options)
         self._stack.callback(made.stop)
         self._stack.callback(made.stop_without_waiting)  # runs first: a test may leave an unresponsive engine
         return made
 
-    def engine(self, guest: Guest, to: Standby, *, via: tuple[int, int] | None = None, **options: Any) -> Engine:
+    def engine(self, guest: Guest, to: Secondary, *, via: tuple[int, int] | None = None, **options: Any) -> Engine:
         """`via`: the ports of proxies in front of the secondary."""
         made = Engine(self.directory, guest, via or to.ports, **options)
         self._stack.callback(made.stop)
@@ -523,15 +523,15 @@ class Pair:
 
     def protected(
         self, program: str = "kv", memory: int = 2 << 20, domid: int = 4, disk: int = 0, **options: Any
-    ) -> tuple[Guest, Standby, Engine]:
+    ) -> tuple[Guest, Secondary, Engine]:
         """Return a protected guest, its secondary, and its engine, which gets the `options`."""
-        guest, standby = self.guest(program, memory, domid, disk), self.standby()
-        engine = self.engine(guest, standby, **options)
+        guest, secondary = self.guest(program, memory, domid, disk), self.secondary()
+        engine = self.engine(guest, secondary, **options)
         engine.wait("protected")
         engine.committed()
-        return guest, standby, engine
+        return guest, secondary, engine
 
-    def activated(self, guest: Guest) -> DomainInfo:
+    def promoted(self, guest: Guest) -> DomainInfo:
         return EmbeddedHypervisor("secondary", self.directory / "run").find(uuid=guest.info.uuid)
 
     def close(self) -> None:

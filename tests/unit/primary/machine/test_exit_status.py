@@ -1,0 +1,45 @@
+"""What the primary's process does after an engine has stopped."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
+from checkpointd.primary.machine.problems import LATER_TERM, STOPPED
+from tests.support.rigs.primary_machine import protected
+
+
+@pytest.mark.parametrize(
+    ("fields", "stop_requested", "action"),
+    [
+        ({}, False, NextAction.EXIT),
+        ({"guest": EndReason.POWEROFF}, False, NextAction.EXIT),
+        ({"guest": EndReason.REBOOT}, False, NextAction.AWAIT_REBOOT),
+        ({"guest": EndReason.REBOOT, "failed_over": True}, False, NextAction.EXIT),
+        ({"later_term": 3, "resize": True}, False, NextAction.NEW_TERM),
+        ({"resize": True}, False, NextAction.RESIZE),
+        ({"resize": True, "exit_code": 1}, False, NextAction.RESIZE),
+        ({"resize": True, "exit_code": 2}, False, NextAction.EXIT),
+        ({"resize": True}, True, NextAction.EXIT),
+        ({"resize": True, "guest": EndReason.REBOOT}, False, NextAction.AWAIT_REBOOT),
+    ],
+)
+def test_next_action_follows_status(fields: dict[str, Any], stop_requested: bool, action: NextAction) -> None:
+    status = ExitStatus(**{"exit_code": 0, "reason": STOPPED, **fields})
+    assert status.next_action(stop_requested=stop_requested) is action
+
+
+def test_next_engine_starts_unprotected_only_in_later_term_without_replica() -> None:
+    assert ExitStatus(0, LATER_TERM, later_term=3).unprotected is LATER_TERM
+    assert ExitStatus(0, LATER_TERM, later_term=3, replicated=True).unprotected is None
+    assert ExitStatus(0, STOPPED).unprotected is None
+
+
+def test_stop_for_resize_reaches_exit_status() -> None:
+    machine = protected()
+    machine.handle(e.StopRequested(resize=True), 0)
+    assert machine.handle(e.Invalidated(), 1)[-1] == e.Exit(ExitStatus(0, STOPPED, resize=True))
