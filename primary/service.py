@@ -202,7 +202,7 @@ class PrimaryService:
 
     def status(self) -> PrimaryStatus:
         """Return the state and the statistics of protection. Thread-safe."""
-        machine, echo, options, info = self._machine, self._peer.heartbeat_ack, self._options, self._domain.info
+        machine, ack, options, info = self._machine, self._peer.heartbeat_ack, self._options, self._domain.info
         state, since = self._state_and_start()
         status = PrimaryStatus(
             uuid=info.uuid,
@@ -228,7 +228,7 @@ class PrimaryService:
             on_peer_loss=options.on_peer_loss,
             peer_fence_command=options.peer_fence_command[0] if options.peer_fence_command else None,
             secondary=str(options.secondary),
-            secondary_volumes=dict(zip(info.disks, echo.capacities if echo else (), strict=False)),
+            secondary_volumes=dict(zip(info.disks, ack.capacities if ack else (), strict=False)),
         )
         return self._stats.add_to(status)
 

@@ -150,9 +150,8 @@ class SnapshotWriter:
         while True:
             outcome = self._memory.precopy(0)
             self._check(outcome)
-            if (
-                ended := self._domain.ended()
-            ) is not None:  # or was replaced; only this check detects that during pre-copy
+            # No other check during pre-copy detects a guest that has ended, or that another process has taken over.
+            if (ended := self._domain.ended()) is not None:
                 raise HypervisorError(f"the guest has ended ({ended})")
             self._write()
             self._memory.dirty.retain(0)
