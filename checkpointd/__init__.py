@@ -1,6 +1,6 @@
 """checkpointd keeps a virtual machine running when its host fails, by continuous checkpointing to a second host.
 
-See docs/design/overview.md for the components and their invariants.
+See docs/design/overview.md for the components, and docs/design/invariants.md for their guarantees.
 """
 
 from __future__ import annotations

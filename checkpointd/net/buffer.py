@@ -12,7 +12,7 @@ another process may unplug it:
     close(): filters pass frames               output passes; the next reader of the state file cleans up
     close(): filters, taps and file removed    original state
 
-See docs/design/network.md for the consequences for operators.
+See docs/guide/network.md for the consequences for operators.
 """
 
 from __future__ import annotations

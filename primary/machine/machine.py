@@ -16,7 +16,7 @@
     any                       stopped       no replica exists, the session is refused, or this host is lost
     disconnected, connecting  stopped       the secondary is fenced; another engine continues in a later term
 
-Invariants enforced here (docs/design/overview.md lists all ten):
+Invariants enforced here (see docs/design/invariants.md):
 
 1. *Output commit.* `ReleaseOutput(n)` is issued only after the secondary has acked all of the epoch that closed n.
    Parts are acked in the order in which they were staged. `UnplugOutput` is issued only while no replica exists: the

@@ -76,7 +76,7 @@ class SecondaryMachine(MachineState):
     """handle() takes an event and returns instructions. The driver executes them in order and reports their results as
     events. An event of an obsolete session, attempt or epoch changes nothing.
 
-    Invariants enforced here (docs/design/overview.md lists all ten):
+    Invariants enforced here (see docs/design/invariants.md):
 
     1. *An ack is a promise.* SendAck is issued only for a complete, verified part with memory reserved for its commit.
        No guest is started before every acked epoch is committed.

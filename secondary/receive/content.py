@@ -1,6 +1,6 @@
 """The content of an epoch. A Section describes one kind of content, and a Part holds the content by section.
 
-A new kind of content needs a Section here and a function that commits it (docs/design/overview.md).
+A new kind of content needs a Section here and a function that commits it (docs/design/secondary.md).
 """
 
 from __future__ import annotations

@@ -1,20 +1,22 @@
-"""Imports point one way, as docs/design/overview.md promises."""
+"""Enforces the import rules of docs/design/overview.md, and the safe start of Python interpreters."""
 
 from __future__ import annotations
 
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
+from graphlib import CycleError, TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
 
-import checkpointd
+from tests.support import ROOT
 
-PACKAGE = Path(checkpointd.__file__).parent
-DEPLOY = PACKAGE.parent / "deploy"
-# Each part imports only what stands in a line below its own: no cycles, and neither role knows the other.
-LINES = (
+PRODUCT = ROOT / "checkpointd"
+# A package may import only from later layers.
+LAYERS = (
     "cli",
     "bench",
     "admin snapshot preflight",
@@ -28,70 +30,41 @@ LINES = (
     "native",
     "util",
 )
-BELOW = {part: " ".join(LINES[at + 1 :]).split() for at, line in enumerate(LINES) for part in line.split()}
-
-
-def parts() -> Iterator[str]:
-    for path in PACKAGE.iterdir():
-        if path.suffix == ".py" and path.stem != "__init__":
-            yield path.stem
-        elif (path / "__init__.py").exists():
-            yield path.name
-
-
-def sources(part: str) -> list[Path]:
-    module = PACKAGE / f"{part}.py"
-    return [module] if module.exists() else [*(PACKAGE / part).rglob("*.py")]
-
-
-def modules(source: Path) -> Iterator[str]:
-    """The modules of checkpointd that a module imports, also those for types alone. Relative imports stay in their
-    part.
-    """
-    for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
-        if isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
-        elif isinstance(node, ast.ImportFrom) and not node.level:
-            names = [f"{node.module}.{alias.name}" for alias in node.names]
-        else:
-            continue
-        yield from (name for name in names if name.startswith("checkpointd."))
-
-
-def imported(source: Path) -> Iterator[str]:
-    """Parts that a module imports from."""
-    return (name.split(".")[1] for name in modules(source))
-
-
-def test_every_part_has_its_place() -> None:
-    assert sorted(parts()) == sorted(BELOW)
-
-
-@pytest.mark.parametrize("part", BELOW)
-def test_imports_point_one_way(part: str) -> None:
-    found = {name for source in sources(part) for name in imported(source)} & BELOW.keys()
-    assert found <= {part, *BELOW[part]}
-
-
-ROLES = ("primary", "secondary")
-ADAPTERS = re.compile(r"checkpointd\.hypervisor\.(xen|embedded)\b")
-
-
-@pytest.mark.parametrize("role", ROLES)
-def test_no_role_knows_an_adapter(role: str) -> None:
-    """A role asks the port for all that it has to know of a hypervisor."""
-    known = {name for source in sources(role) for name in modules(source) if ADAPTERS.match(name)}
-    assert known == set()
-    named = [source.name for source in sources(role) if re.search(r"""["'](xen|embedded)["']""", code(source))]
-    assert named == []
-
-
-# What starts an interpreter. Only checkpointd.util.spawn may: it keeps the current directory out.
+LAYER_OF = {package: number for number, layer in enumerate(LAYERS, 1) for package in layer.split()}
+BACKENDS = re.compile(r"checkpointd\.hypervisor\.(xen|embedded)\b")
 STARTS_PYTHON = re.compile(r"""sys\.executable|multiprocessing|ProcessPoolExecutor|(?<!\w)python3?['"]""")
 
 
+def module_name(source: Path) -> str:
+    return ".".join(source.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+def sources(package: str) -> list[Path]:
+    return sorted((PRODUCT / package).rglob("*.py"))
+
+
+MODULES = {module_name(source): source for package in LAYER_OF for source in sources(package)}
+
+
+def imported_names(source: Path) -> Iterator[str]:
+    """Yield the absolute name of everything that `source` imports, also in functions and under TYPE_CHECKING."""
+    package = module_name(source.with_name("__init__.py"))
+    for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            base = resolve_name("." * node.level + (node.module or ""), package)
+            yield from (f"{base}.{alias.name}" for alias in node.names)
+
+
+@cache
+def imported_modules(source: Path) -> set[str]:
+    """Return the modules of the product that `source` imports."""
+    return {name if name in MODULES else name.rpartition(".")[0] for name in imported_names(source)} & MODULES.keys()
+
+
 def code(source: Path) -> str:
-    """A module without comments and docstrings, which may tell people what to type."""
+    """Return a module's source without comments and docstrings."""
     tree = ast.parse(source.read_text(encoding="utf-8"))
     for node in ast.walk(tree):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node):
@@ -99,14 +72,50 @@ def code(source: Path) -> str:
     return ast.unparse(tree)
 
 
-def test_one_place_starts_the_interpreter() -> None:
-    found = [path.name for part in parts() for path in sources(part) if STARTS_PYTHON.search(code(path))]
-    assert found == ["spawn.py"]
+def test_every_package_has_a_layer() -> None:
+    assert {path.name for path in PRODUCT.iterdir() if (path / "__init__.py").exists()} == LAYER_OF.keys()
+
+
+def test_top_level_has_no_loose_modules() -> None:
+    assert [path.name for path in PRODUCT.glob("*.py")] == ["__init__.py"]
+
+
+def test_overview_lists_the_layers() -> None:
+    overview = (ROOT / "docs/design/overview.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| (\d+) \| `(\w+)` \|", overview, re.MULTILINE)
+    assert {package: int(number) for number, package in rows} == LAYER_OF
+
+
+@pytest.mark.parametrize("package", LAYER_OF)
+def test_package_imports_only_from_later_layers(package: str) -> None:
+    imported = {module.split(".")[1] for source in sources(package) for module in imported_modules(source)}
+    assert {other for other in imported - {package} if LAYER_OF[other] <= LAYER_OF[package]} == set()
+
+
+def test_modules_have_no_import_cycle() -> None:
+    graph = {name: imported_modules(source) for name, source in MODULES.items()}
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        pytest.fail("import cycle: " + " imports ".join(reversed(error.args[1])))
+
+
+@pytest.mark.parametrize("role", ["primary", "secondary"])
+def test_role_is_independent_of_hypervisor_backends(role: str) -> None:
+    assert {name for source in sources(role) for name in imported_modules(source) if BACKENDS.match(name)} == set()
+    assert [source.name for source in sources(role) if re.search(r"""["'](xen|embedded)["']""", code(source))] == []
+
+
+def test_only_spawn_starts_an_interpreter() -> None:
+    """util/spawn.py keeps the current directory out of sys.path."""
+    assert [name for name, source in MODULES.items() if STARTS_PYTHON.search(code(source))] == [
+        "checkpointd.util.spawn"
+    ]
 
 
 def test_scripts_import_nothing_from_the_current_directory() -> None:
-    """Python looks there first for a module that it is to run (-m), except with -P."""
-    scripts = [path.read_text(encoding="utf-8") for path in DEPLOY.rglob("*") if path.is_file()]
-    started = [line for text in scripts for line in text.splitlines() if re.search(r"python\S* .*-m ", line)]
-    assert len(started) > 1
-    assert [line for line in started if " -P -m " not in line] == []
+    """Without -P, `python -m` searches the current directory first."""
+    scripts = [path.read_text(encoding="utf-8") for path in (ROOT / "deploy").rglob("*") if path.is_file()]
+    commands = [line for text in scripts for line in text.splitlines() if re.search(r"python\S* .*-m ", line)]
+    assert len(commands) > 1
+    assert [line for line in commands if " -P -m " not in line] == []
