@@ -35,6 +35,13 @@ def read(path: Path | str) -> str:
     return (ROOT / path).read_text(encoding="utf-8")
 
 
+def handwritten(document: Path) -> str:
+    """Return a document without its generated sections, which record results and names as of an earlier commit."""
+    return re.sub(
+        r"^<!-- ([^\n]+): begin -->$.*?^<!-- \1: end -->$", "", read(document), flags=re.MULTILINE | re.DOTALL
+    )
+
+
 def without_code_blocks(text: str) -> str:
     return re.sub(r"^ *```.*?^ *```$", "", text, flags=re.MULTILINE | re.DOTALL)
 
@@ -48,6 +55,8 @@ def resolve(cited: str) -> list[Path]:
 def is_repository_path(cited: str) -> bool:
     """Distinguish this repository's paths from those of Xen, Linux and an installed host."""
     first, slash, _ = cited.partition("/")
+    if first == ".state" or cited.startswith("docs/specs/"):  # created by the tests; in Xen's tree
+        return False
     if cited.endswith((".py", ".md")):
         return bool(first)
     if cited.endswith((".c", ".h", "/")):
@@ -71,7 +80,7 @@ def test_cited_paths_exist(document: Path) -> None:
 def test_cited_symbols_exist(document: Path) -> None:
     missing = [
         f"{path}:{symbol}"
-        for path, symbol in re.findall(r"`([\w/]+\.(?:py|c|h))::?([A-Za-z_][\w.]*)`", read(document))
+        for path, symbol in re.findall(r"`([\w/]+\.(?:py|c|h))::?([A-Za-z_][\w.]*)`", handwritten(document))
         if not any(all(re.search(rf"\b{name}\b", read(file)) for name in symbol.split(".")) for file in resolve(path))
     ]
     assert missing == []
@@ -103,12 +112,9 @@ def test_prose_fits_column_limit(document: Path) -> None:
     """Tables, code, generated sections and lines that cannot be broken are exempt."""
     if document == ROOT / "docs/reference/commands.md":  # generated entirely
         return
-    text = re.sub(
-        r"^<!-- ([\w -]+): begin -->$.*?^<!-- \1: end -->$", "", read(document), flags=re.MULTILINE | re.DOTALL
-    )
     too_long = [
         line
-        for line in without_code_blocks(text).splitlines()
+        for line in without_code_blocks(handwritten(document)).splitlines()
         if len(line) > COLUMNS and not line.lstrip().startswith("|") and " " in line.strip()
     ]
     assert too_long == []
