@@ -4,7 +4,7 @@
 
 It finds what Xen's verify-stream-v2 finds, without that tool's false rejections. It also checks order, missing or
 repeated records, the framing of Remus epochs, the position of END, and truncation within an epoch. A checkpointed
-stream may stop after a complete epoch, as all of them do in practice. docs/reference/stream.md lists all rules.
+stream may stop after a complete epoch, as all of them do in practice. docs/reference/stream.md summarizes the rules.
 
 rules.py has the rules for single records. Findings are collected, in bounded memory, for as long as parsing can
 continue.

@@ -154,9 +154,9 @@ def test_guest_with_one_gated_device_is_eligible(devices: str) -> None:
 def test_every_eligibility_rule_has_example_and_is_documented() -> None:
     tables = [eligibility.rules(xl.XlConfig.of(config)) for config, _ in UNSUPPORTED]
     by_reason = list(zip(*tables, strict=True))
-    assert [row[0][1].code for row in by_reason if not any(applies for applies, _ in row)] == [], "not in UNFIT"
+    assert [row[0][1].code for row in by_reason if not any(applies for applies, _ in row)] == [], "not in UNSUPPORTED"
     text = (ROOT / "docs/design/xen.md").read_text(encoding="utf-8")
-    table = text.partition("**At the start:**")[2].partition("**Later:**")[0]
+    table = text.partition("## Refusals")[2].partition("\n## ")[0]
     documented = " ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE))
     assert [each.code for _, each in tables[0] if eligibility.CHECK_NAMES[each.code] not in documented] == []
 
