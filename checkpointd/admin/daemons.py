@@ -60,7 +60,7 @@ class UnservedGuest:
 
 @serializable
 @dataclass(frozen=True, slots=True)
-class HostStatus:
+class HostOverview:
     """The top-level object."""
 
     schema: int = SCHEMA  # the version of this format
@@ -88,14 +88,14 @@ class HostStatus:
         return guest.state == "active" and guest.uuid not in _with_primary(self.daemons)
 
 
-def host_status(run_dir: Path, state_dir: Path, guests: Sequence[str] = ()) -> HostStatus:
+def host_overview(run_dir: Path, state_dir: Path, guests: Sequence[str] = ()) -> HostOverview:
     """Return the status of this host, limited to `guests` (names, domain IDs or UUIDs) if any are given.
 
     Raises DaemonError if the daemons cannot be listed.
     """
     daemons = query_all(run_dir)
     blocked, locked = blocked_guests(run_dir, daemons), _locked_guests(state_dir, daemons)
-    return HostStatus(
+    return HostOverview(
         daemons=only(guests, daemons),
         blocked_guests=tuple(guest for guest in blocked if _is_selected(guest, guests)),
         locked_guests=tuple(guest for guest in locked if _is_selected(guest, guests)),

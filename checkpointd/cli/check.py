@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from checkpointd.cli.stdio import printable
-from checkpointd.daemon import options as settings
+from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 
 if TYPE_CHECKING:
@@ -33,15 +33,15 @@ this host were lost. Otherwise it is the exit code of the first refusal."""
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s GUEST [--secondary HOST] [--json] [option ...]"
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    settings.add_arguments(parser, PrimaryOptions)
+    options.add_arguments(parser, PrimaryOptions)
 
 
 def run(args: argparse.Namespace) -> int:
-    options = settings.load(PrimaryOptions, args)
+    parsed = options.load(PrimaryOptions, args)
     from checkpointd.preflight.gather import gather  # imported late, so that invalid options are reported quickly
     from checkpointd.preflight.local_checks import exit_code, run_checks
 
-    results = run_checks(gather(options))
+    results = run_checks(gather(parsed))
     code = exit_code(results)
     if args.json:
         print(json.dumps({"schema": SCHEMA, "exit_code": code, "items": [asdict(result) for result in results]}))

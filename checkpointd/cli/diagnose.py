@@ -241,7 +241,7 @@ def _related_pids() -> Iterator[str]:
 
 
 def status(host: HostPaths) -> str:
-    return json.dumps(codec.encode(daemons.host_status(host.run_dir, host.state_dir)), indent=1)
+    return json.dumps(codec.encode(daemons.host_overview(host.run_dir, host.state_dir)), indent=1)
 
 
 def events(host: HostPaths) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd.admin.daemons import blocked_guests
-from checkpointd.daemon import options as settings
+from checkpointd.daemon import options
 from checkpointd.daemon.config import ExporterOptions
 
 if TYPE_CHECKING:
@@ -23,11 +23,11 @@ Dashboards and alert rules are in deploy/grafana and deploy/prometheus of the so
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--metrics HOST:PORT] [option ...]"
-    settings.add_arguments(parser, ExporterOptions)
+    options.add_arguments(parser, ExporterOptions)
 
 
 def run(args: argparse.Namespace) -> int:
-    options = settings.load(ExporterOptions, args)
+    parsed = options.load(ExporterOptions, args)
     from checkpointd.daemon import exporter  # imported late, because --help does not need prometheus_client
 
-    return exporter.run(options, lambda: [(guest.domain, guest.uuid) for guest in blocked_guests(options.run_dir)])
+    return exporter.run(parsed, lambda: [(guest.domain, guest.uuid) for guest in blocked_guests(parsed.run_dir)])

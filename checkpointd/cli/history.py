@@ -38,7 +38,7 @@ def run(args: argparse.Namespace) -> int:
         ) from error
     events = [event for event in events if args.guest is None or selector.matches(args.guest, event)]
     if args.json:
-        shown = [{name: value for name, value in asdict(event).items() if name != "news"} for event in events]
+        shown = [{name: value for name, value in asdict(event).items() if name != "recorded"} for event in events]
         print(json.dumps({"schema": SCHEMA, "events": shown}))
     for event in events if not args.json else ():
         text = f"{event.guest or event.uuid}, {event.role}: {event.before} -> {event.state}"

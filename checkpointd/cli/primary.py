@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from checkpointd.cli.progress import Progress
-from checkpointd.daemon import options as settings
+from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 
 if TYPE_CHECKING:
@@ -26,14 +26,14 @@ to apply changed options."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s GUEST [--secondary HOST] [--interval TIME] [option ...]"
-    settings.add_arguments(parser, PrimaryOptions)
+    options.add_arguments(parser, PrimaryOptions)
 
 
 def run(args: argparse.Namespace) -> int:
-    options = settings.load(PrimaryOptions, args)
+    parsed = options.load(PrimaryOptions, args)
     from checkpointd.primary import main  # imported late, so that invalid options are reported quickly
 
-    if not sys.stderr.isatty() or options.log_format != "text":
-        return main.run_primary(options)
+    if not sys.stderr.isatty() or parsed.log_format != "text":
+        return main.run_primary(parsed)
     with Progress("initial sync") as progress:
-        return main.run_primary(options, progress.update)
+        return main.run_primary(parsed, progress.update)

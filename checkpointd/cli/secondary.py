@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon import options as settings
+from checkpointd.daemon import options
 from checkpointd.daemon.config import SecondaryOptions
 
 if TYPE_CHECKING:
@@ -24,11 +24,11 @@ ignored. Restart the secondary to apply changed options."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--listen ADDRESS] [option ...]"
-    settings.add_arguments(parser, SecondaryOptions)
+    options.add_arguments(parser, SecondaryOptions)
 
 
 def run(args: argparse.Namespace) -> int:
-    options = settings.load(SecondaryOptions, args)
+    parsed = options.load(SecondaryOptions, args)
     from checkpointd.secondary import main  # imported late, so that invalid options are reported quickly
 
-    return main.run_secondary(options)
+    return main.run_secondary(parsed)

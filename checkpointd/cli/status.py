@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.admin.daemons import HostStatus, UnservedGuest
+    from checkpointd.admin.daemons import HostOverview, UnservedGuest
     from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, ReplicaDiskStatus
 
     Row = dict[str, str]  # cells by column head
@@ -90,7 +90,7 @@ def run(args: argparse.Namespace) -> int:
     if args.watch and not timed_out:
         _watch(args)
         return 0
-    host = daemons.host_status(args.run_dir, args.state_dir, args.guest)
+    host = daemons.host_overview(args.run_dir, args.state_dir, args.guest)
     if host.empty:
         daemons.explain_empty(args.run_dir, args.guest)
     if args.json:
@@ -119,7 +119,7 @@ def _watch(args: argparse.Namespace) -> None:
     """Redraw the screen until interrupted. Without a terminal, print it once."""
 
     def text() -> str:
-        host = daemons.host_status(args.run_dir, args.state_dir, args.guest)
+        host = daemons.host_overview(args.run_dir, args.state_dir, args.guest)
         return "\n".join(screen(host, socket.gethostname(), time.time(), shutil.get_terminal_size().lines))
 
     if not sys.stdout.isatty():
@@ -137,7 +137,7 @@ def _watch(args: argparse.Namespace) -> None:
 # -------------------------------------------------------------------- layouts
 
 
-def page(host: HostStatus, now: float) -> list[str]:
+def page(host: HostOverview, now: float) -> list[str]:
     """Format the table, followed by notes on guests and daemons. `now`: Unix time."""
     rows: list[Row] = []
     notes: list[str] = []
@@ -166,7 +166,7 @@ def page(host: HostStatus, now: float) -> list[str]:
     return lines
 
 
-def screen(host: HostStatus, hostname: str, now: float, height: int) -> list[str]:
+def screen(host: HostOverview, hostname: str, now: float, height: int) -> list[str]:
     """Format one screen of --watch: a summary, one table per role with the unhealthy guests first, and the problems."""
 
     def problem(guest: GuestStatus) -> str | None:
@@ -287,7 +287,7 @@ def _truncate(text: str) -> str:
 # -------------------------------------------------------------------- notes below the table
 
 
-def _notes(host: HostStatus, guest: GuestStatus) -> Iterator[str]:
+def _notes(host: HostOverview, guest: GuestStatus) -> Iterator[str]:
     if problem := guest.not_ready or guest.reason:  # not_ready includes the reason
         if host.needs_primary(guest):
             yield f"{problem} The guest is not protected.{runbook.advice(guest.state)}"

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 
-class _Output(io.FileIO):
+class _NamedStdout(io.FileIO):
     """Standard output whose write errors have the file name "standard output"."""
 
     def write(self, data: Buffer, /) -> int:
@@ -40,7 +40,7 @@ def prepare() -> None:
     before = sys.stdout or sys.stderr
     if isinstance(before, io.TextIOWrapper) and sys.stdout is sys.__stdout__:  # otherwise it is captured, as in tests
         sys.stdout = io.TextIOWrapper(
-            io.BufferedWriter(_Output(1, "w", closefd=False)),
+            io.BufferedWriter(_NamedStdout(1, "w", closefd=False)),
             before.encoding,
             # A guest's name may contain characters that the terminal's encoding cannot represent.
             "backslashreplace" if before.errors == "strict" else before.errors,

@@ -45,7 +45,7 @@ class StateChange:
     state: str  # the new state
     reason: str  # why the state changed
     time: float = field(default_factory=time.time)  # Unix time of the change
-    news: bool = True  # False: a repetition that is not recorded, such as fencing that fails every second
+    recorded: bool = True  # False for a repetition, such as fencing that fails every second
     code: str | None = None  # the stable code of the reason
 
     @property
@@ -69,7 +69,7 @@ class HistoryWriter(Closing):
 
     def add(self, change: StateChange) -> None:
         """Record a change unless it is a repetition. Thread-safe and non-blocking."""
-        if change.news:
+        if change.recorded:
             with suppress(queue.Full):
                 self._queue.put_nowait(change)
 
@@ -126,7 +126,7 @@ def _append(path: Path, change: StateChange) -> None:
     a line that a full disk has truncated.
     """
     event = codec.encode(replace(change, guest=change.guest[:TEXT_LIMIT], reason=change.reason[:TEXT_LIMIT]))
-    del event["news"]  # true for every recorded event
+    del event["recorded"]  # always true here
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         os.write(file, b"\n" + codec.dumps(event) + b"\n")

@@ -25,7 +25,7 @@ READ_BUDGET = 64 << 20  # bytes of mappings meanwhile
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ProofResult:
     """The result of a comparison with the replay, at one step of the guest."""
 
     step: int
@@ -46,7 +46,7 @@ class Snapshot:
         self.populated = native.Bitmap(nr_pfns)
         self.devices: bytes | None = None  # the state of the guest's device; None: not known, and not compared
 
-    def against(self, logs: Sequence[Path], step: int, volume: Path | None = None) -> Verdict:
+    def against(self, logs: Sequence[Path], step: int, volume: Path | None = None) -> ProofResult:
         """Compare the memory, the device, and the file `volume` with the guest's disk, if any, with a replay up to
         `step`.
         """
@@ -57,7 +57,7 @@ class Snapshot:
                 found.append(f"{len(blocks)} blocks of the disk different (first: block {blocks[0]})")
             if self.devices not in (None, oracle.devices):
                 found.append("the device different")
-            return Verdict(step, self.populated.count(), ", ".join(found))
+            return ProofResult(step, self.populated.count(), ", ".join(found))
 
     def bitmap(self) -> bytes:
         data = bytearray((self.nr_pfns + 63) // 64 * 8)
@@ -99,7 +99,7 @@ def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, in
         domain.close()
 
 
-def prove_guest(run_dir: Path, domid: int, *, namespace: str = "secondary") -> Verdict:
+def prove_guest(run_dir: Path, domid: int, *, namespace: str = "secondary") -> ProofResult:
     """Compare a running guest, and its disk if it has one, with its replay. Leaves the guest paused."""
     hypervisor = EmbeddedHypervisor(namespace, run_dir)
     snapshot, step = read_guest(hypervisor, domid)
@@ -110,7 +110,7 @@ def prove_guest(run_dir: Path, domid: int, *, namespace: str = "secondary") -> V
         snapshot.close()
 
 
-def prove_image(path: Path, logs: Sequence[Path], volume: Path | None = None) -> Verdict:
+def prove_image(path: Path, logs: Sequence[Path], volume: Path | None = None) -> ProofResult:
     """Compare a committed replica, as the option keep-images writes it, with the replay up to its step. `volume`: the
     file with the guest's disk on the same host, if it has to be of the same step.
     """

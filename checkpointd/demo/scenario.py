@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon.units import format_duration
-from checkpointd.demo.proof import Verdict, prove_guest
+from checkpointd.demo.proof import ProofResult, prove_guest
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -170,7 +170,7 @@ def _report(
     last: dict[str, Any],
     standby: dict[str, Any],
     reports: list[LoadReport],
-    verdict: Verdict,
+    verdict: ProofResult,
     lost: list[str],
     seed: int,
     interval: int,

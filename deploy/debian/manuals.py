@@ -15,7 +15,7 @@ import shtab
 
 from checkpointd import __version__
 from checkpointd.cli.main import COMMANDS, exit_codes
-from tests.support.docs.command_line import commands, full_parser, options, subcommands, usage
+from tests.support.docs.command_line import arguments_of, commands, full_parser, subcommands, usage
 
 if TYPE_CHECKING:
     import argparse
@@ -32,10 +32,10 @@ def page(name: str, text: str, parser: argparse.ArgumentParser) -> str:
     heading = f'.TH {name.upper().replace(" ", "-")} 8 "" "checkpointd {__version__}" "System Administration"'
     lines = [heading, ".SH NAME", f"{escaped(name.replace(' ', '-'))} \\- {escaped(text)}", ".SH SYNOPSIS"]
     lines += [*as_written(usage(parser)), ".SH DESCRIPTION", *paragraphs(parser.description or "")]
-    lines += [".SH OPTIONS", *items(options(parser))]
+    lines += [".SH OPTIONS", *items(arguments_of(parser))]
     for below, command in commands(parser):
         lines += [f".SS {escaped(below)}", *as_written(usage(command))]
-        lines += [*paragraphs(command.description or ""), *items(options(command))]
+        lines += [*paragraphs(command.description or ""), *items(arguments_of(command))]
     return "\n".join(lines)
 
 

@@ -153,7 +153,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
         assert f"Epoch {EPOCH}" in problem_text(domain["reason"])
         assert "Start the guest on 127.0.0.1" in problem_text(domain["alarm"])
         (why,) = secondary.service.not_ready()
-        assert why == f"guest ({UUID}): failover-interrupted: {domain['reason']}"
+        assert why == f"guest ({UUID}): failover-interrupted: {problem_text(domain['reason'])}"
         assert domain["reason"]["code"] == "failover-interrupted"
         assert scene.pauses != 0
         back = scene.engine(8)

@@ -44,7 +44,7 @@ def usage(parser: argparse.ArgumentParser) -> str:
     return parser.format_usage().removeprefix("usage: ").strip()
 
 
-def options(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
+def arguments_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
     """Yield the syntax and the help of each argument of a command, except its subcommands."""
     formatter = parser._get_formatter()
     for action in parser._actions:

@@ -12,8 +12,7 @@ from prometheus_client import Metric
 from checkpointd.admin import daemons
 from checkpointd.cli import history as history_command
 from checkpointd.cli.main import exit_codes
-from checkpointd.daemon import options as settings
-from checkpointd.daemon import registry, status
+from checkpointd.daemon import options, registry, status
 from checkpointd.daemon.config import CommonOptions, DaemonOptions, ExporterOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.metrics import ExporterMetrics, Metrics, PrimaryMetrics, SecondaryMetrics
@@ -21,7 +20,7 @@ from checkpointd.daemon.options import Setting
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.problem import Problem
-from tests.support.docs.command_line import commands, full_parser, options
+from tests.support.docs.command_line import arguments_of, commands, full_parser
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 
@@ -68,7 +67,7 @@ texts may change.
 """
 
 STATUS_TABLES: dict[str, tuple[type, ...]] = {
-    "Top-level object": (daemons.HostStatus,),
+    "Top-level object": (daemons.HostOverview,),
     "Problem": (Problem,),
     "Daemon": (registry.DaemonEntry, daemons.DaemonStatus),
     "Guest, in both roles": (status.GuestStatus,),
@@ -97,7 +96,7 @@ def page() -> str:
     parts += ["### Every daemon\n", option_table(PrimaryOptions, daemon)]
     parts += ["### Primary and secondary\n", option_table(PrimaryOptions, both - daemon)]
     for cls in (PrimaryOptions, SecondaryOptions, ExporterOptions):
-        parts += [f"### {cls.role.capitalize()}\n", option_table(cls, set(settings.rows(cls)) - both)]
+        parts += [f"### {cls.role.capitalize()}\n", option_table(cls, set(options.rows(cls)) - both)]
     parts += ["## Other commands\n", *other_commands()]
     codes = {**{str(code): text for code, text in exit_codes().items()}, "128+n": "Terminated by signal n."}
     parts += ["## Exit codes\n", table(("Code", "Meaning"), codes.items())]
@@ -108,17 +107,17 @@ def page() -> str:
         parts += [f"### {title}\n", table(("Field", "Meaning"), rows)]
     text = f"`checkpointd history --json` prints `schema` ({history_command.SCHEMA}) and a list of `events`."
     parts += ["## History JSON\n", textwrap.fill(text, WIDTH) + "\n"]
-    parts.append(table(("Field", "Meaning"), (row for row in described_fields(StateChange) if row[0] != "`news`")))
+    parts.append(table(("Field", "Meaning"), (row for row in described_fields(StateChange) if row[0] != "`recorded`")))
     return "\n".join(parts)
 
 
-def option_table(cls: type[settings.Options], names: set[str]) -> str:
-    rows = settings.rows(cls).items()
+def option_table(cls: type[options.Options], names: set[str]) -> str:
+    rows = options.rows(cls).items()
     return table(("Option", "Values", "Default", "Description"), (option(*row) for row in rows if row[0] in names))
 
 
 def option(name: str, setting: Setting) -> tuple[str, ...]:
-    flag, kind = settings.name_of(name), setting.kind
+    flag, kind = options.name_of(name), setting.kind
     choices = kind.metavar.split("|")
     values = ", ".join([kind.bounds, *choices[1:]] if kind.bounds else choices)
     return f"`--{flag}`", values, setting.default, setting.help + (" (*advanced*)" if setting.advanced else "")
@@ -126,12 +125,12 @@ def option(name: str, setting: Setting) -> tuple[str, ...]:
 
 def other_commands() -> Iterator[str]:
     """Yield a table for each command that has options, except those of the daemons."""
-    known = {f"--{settings.name_of(name)}" for cls in (PrimaryOptions, SecondaryOptions) for name in settings.rows(cls)}
+    known = {f"--{options.name_of(name)}" for cls in (PrimaryOptions, SecondaryOptions) for name in options.rows(cls)}
     for name, command in commands(full_parser()):
         of_a_daemon = name in ("primary", "secondary", "exporter", "check")
         rows = [
             (f"`{written}`", text)
-            for written, text in options(command)
+            for written, text in arguments_of(command)
             if not written.startswith("-h") and not (of_a_daemon and written.split()[0] in (*known, "GUEST"))
         ]
         if rows:
@@ -146,10 +145,10 @@ def example() -> str:
     ]
     for cls in (PrimaryOptions, SecondaryOptions, ExporterOptions):
         lines += ["", f"[{cls.role}]"]
-        for name, setting in settings.rows(cls).items():
+        for name, setting in options.rows(cls).items():
             if name not in ("guest", "domid", "uuid", "config"):  # these belong on the command line
                 text = textwrap.wrap(setting.help, 116, break_on_hyphens=False)
-                lines += [*(f"# {line}" for line in text), f"#{settings.name_of(name)} = {toml(setting)}"]
+                lines += [*(f"# {line}" for line in text), f"#{options.name_of(name)} = {toml(setting)}"]
     return "\n".join(lines) + "\n"
 
 

@@ -47,7 +47,7 @@ def write_section(name: str, text: str) -> None:
 
 
 def merge_rows(section: str, rows: dict[str, str]) -> list[str]:
-    """The lines of a table, sorted, with those of `rows` (beginning: rest) in place of the ones that begin alike."""
+    """Return the sorted lines of a table, in which `rows` (prefix: rest) replace the lines with the same prefix."""
     old = [line for line in section.splitlines() if line.startswith("| `")]
     kept = [line for line in old if not any(line.startswith(key) for key in rows)]
     return sorted(kept + [key + rest for key, rest in rows.items()])

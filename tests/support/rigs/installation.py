@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
 from checkpointd.block.superblock import DiskState, UndoState, journal_of, read_superblock
-from checkpointd.demo.proof import Verdict, input_logs, prove_guest, prove_image
+from checkpointd.demo.proof import ProofResult, input_logs, prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -246,7 +246,7 @@ def wait_failover(installation: Installation) -> FailoverEpochs | None:
     return FailoverEpochs(int(status["committed_epoch"]), status["acked_epoch"])
 
 
-def _violations(what: str, verdict: Verdict) -> list[str]:
+def _violations(what: str, verdict: ProofResult) -> list[str]:
     return [] if verdict.equal else [f"{what} at step {verdict.step}: {verdict.difference}"]
 
 

@@ -19,7 +19,7 @@ from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import ListenAddress, SecondaryAddress
 from checkpointd.demo.ports import free_port
-from checkpointd.demo.proof import Snapshot, Verdict
+from checkpointd.demo.proof import ProofResult, Snapshot
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.ha.ownership import PeerAddress
@@ -299,7 +299,7 @@ class Secondary:
         """The journal of that file."""
         return journal_of(self.service._hypervisor.records(self._run_dir.with_name("state")).host_dir, guest.info.uuid)
 
-    def replica(self, guest: Guest) -> Verdict:
+    def replica(self, guest: Guest) -> ProofResult:
         """Compare the committed replica, memory and disk, with the oracle at the same step."""
         driver = self.driver(guest)
         volume = self._run_dir / "disk-to-compare" if guest.info.disks else None

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from checkpointd.cli import main
-from checkpointd.daemon import options as settings
-from checkpointd.daemon import paths
+from checkpointd.daemon import options, paths
 from checkpointd.daemon.config import ExporterOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.util.errors import UsageError
 
@@ -41,7 +40,7 @@ def options_of(line: str) -> Any:
     command, seen = line.split(maxsplit=1)[0], []
 
     def run(args: argparse.Namespace) -> int:
-        seen.append(settings.load(DAEMON_OPTIONS[command], args) if command in DAEMON_OPTIONS else args)
+        seen.append(options.load(DAEMON_OPTIONS[command], args) if command in DAEMON_OPTIONS else args)
         return 0
 
     with pytest.MonkeyPatch.context() as patch:
@@ -53,8 +52,8 @@ def options_of(line: str) -> Any:
 @pytest.mark.parametrize("line", LINES)
 def test_directories_in_any_table_apply_to_every_command(file: Path, line: str, table: str) -> None:
     file.write_text(f'[{table}]\nstate-dir = "/srv/state_dir"\nrun-dir = "/srv/run_dir"\n')
-    options = options_of(line)
-    found = {name: str(getattr(options, name)) for name in ("state_dir", "run_dir") if hasattr(options, name)}
+    parsed = options_of(line)
+    found = {name: str(getattr(parsed, name)) for name in ("state_dir", "run_dir") if hasattr(parsed, name)}
     assert found
     assert found == {name: f"/srv/{name}" for name in found}
 

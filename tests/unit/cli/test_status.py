@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from checkpointd.admin import daemons
-from checkpointd.admin.daemons import DaemonStatus, HostStatus
+from checkpointd.admin.daemons import DaemonStatus, HostOverview
 from checkpointd.cli import main, status
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
@@ -386,7 +386,7 @@ DB = replace(
 
 def screen(*guests: GuestStatus, error: Problem | None = None, **host: Any) -> list[str]:
     daemon = DaemonStatus("primary", "4", 7, 1, 4, None, "", error, domains=guests)
-    lines = status.screen(HostStatus(daemons=(daemon,), **host), "alpha", NOW, 24)
+    lines = status.screen(HostOverview(daemons=(daemon,), **host), "alpha", NOW, 24)
     assert len(lines) <= 24
     assert max(map(len, lines)) <= status.WATCH_WIDTH
     return lines

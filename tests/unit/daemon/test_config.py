@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from checkpointd.daemon import config
-from checkpointd.daemon import options as settings
+from checkpointd.daemon import config, options
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.options import ListenAddress, SecondaryAddress
 from checkpointd.daemon.units import BadValueError
@@ -22,20 +21,20 @@ from tests.support import ROOT
 MS = 1_000_000
 
 
-def namespace(cls: type[settings.Options], *argv: str) -> argparse.Namespace:
+def namespace(cls: type[options.Options], *argv: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    settings.add_arguments(parser, cls)
+    options.add_arguments(parser, cls)
     args, unknown = parser.parse_known_args(argv)
     args.unknown = unknown
     return args
 
 
 def primary(*argv: str, environ: Mapping[str, str] | None = None) -> PrimaryOptions:
-    return settings.load(PrimaryOptions, namespace(PrimaryOptions, *argv), environ or {})
+    return options.load(PrimaryOptions, namespace(PrimaryOptions, *argv), environ or {})
 
 
 def secondary(*argv: str, environ: Mapping[str, str] | None = None) -> SecondaryOptions:
-    return settings.load(SecondaryOptions, namespace(SecondaryOptions, *argv), environ or {})
+    return options.load(SecondaryOptions, namespace(SecondaryOptions, *argv), environ or {})
 
 
 def errors_of(*argv: str, environ: Mapping[str, str] | None = None) -> list[str]:
@@ -45,14 +44,14 @@ def errors_of(*argv: str, environ: Mapping[str, str] | None = None) -> list[str]
 
 
 def test_primary_defaults() -> None:
-    options = primary("--domid", "4")
-    assert options.domid == 4
-    assert options.interval == 100 * MS
-    assert options.secondary == SecondaryAddress("127.0.0.1", 10946, 10947)
-    assert options.metrics == ListenAddress("127.0.0.1", None)
-    assert options.checkpoint_buffer == 32 << 20
-    assert options.unsafe == []
-    assert options == PrimaryOptions(domid=4)  # the dataclass has the same defaults
+    parsed = primary("--domid", "4")
+    assert parsed.domid == 4
+    assert parsed.interval == 100 * MS
+    assert parsed.secondary == SecondaryAddress("127.0.0.1", 10946, 10947)
+    assert parsed.metrics == ListenAddress("127.0.0.1", None)
+    assert parsed.checkpoint_buffer == 32 << 20
+    assert parsed.unsafe == []
+    assert parsed == PrimaryOptions(domid=4)  # the dataclass has the same defaults
 
 
 @pytest.mark.parametrize("argv", [("web",), ("--guest", "web"), ("--interval", "100ms", "web")])
@@ -67,30 +66,30 @@ def test_guest_given_twice_is_rejected(flag: str) -> None:
 
 
 def test_secondary_defaults() -> None:
-    options = secondary()
-    assert (options.control_port, options.bulk_port) == (10946, 10947)
-    assert options.metrics == ListenAddress("127.0.0.1", 10949)
-    assert options.peer_timeout == 1000 * MS
-    assert options.replica_dir is None
-    assert options == SecondaryOptions()
+    parsed = secondary()
+    assert (parsed.control_port, parsed.bulk_port) == (10946, 10947)
+    assert parsed.metrics == ListenAddress("127.0.0.1", 10949)
+    assert parsed.peer_timeout == 1000 * MS
+    assert parsed.replica_dir is None
+    assert parsed == SecondaryOptions()
 
 
 def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
     file.write_text('[primary]\ndomid = 4\ninterval = "10ms"\nheartbeat = "11ms"\ncheckpoint-buffers = 3\n')
     environ = {"CHECKPOINTD_INTERVAL": "20ms", "CHECKPOINTD_HEARTBEAT": "21ms"}
-    options = primary("--config", str(file), "--interval", "30ms", environ=environ)
-    assert options.interval == 30 * MS
-    assert options.heartbeat == 21 * MS
-    assert options.checkpoint_buffers == 3
-    assert options.peer_timeout == 1000 * MS
+    parsed = primary("--config", str(file), "--interval", "30ms", environ=environ)
+    assert parsed.interval == 30 * MS
+    assert parsed.heartbeat == 21 * MS
+    assert parsed.checkpoint_buffers == 3
+    assert parsed.peer_timeout == 1000 * MS
 
 
 def test_auto_interval_with_one_target_is_accepted() -> None:
-    options = primary("--domid", "4", "--interval", "auto", "--max-overhead", "2.5%")
-    assert (options.interval, options.max_overhead, options.added_latency) == (None, 0.025, None)
-    options = primary("--domid", "4", "--interval", "auto", "--added-latency", "30ms")
-    assert (options.interval, options.max_overhead, options.added_latency) == (None, None, 30 * MS)
+    parsed = primary("--domid", "4", "--interval", "auto", "--max-overhead", "2.5%")
+    assert (parsed.interval, parsed.max_overhead, parsed.added_latency) == (None, 0.025, None)
+    parsed = primary("--domid", "4", "--interval", "auto", "--added-latency", "30ms")
+    assert (parsed.interval, parsed.max_overhead, parsed.added_latency) == (None, None, 30 * MS)
 
 
 @pytest.mark.parametrize("targets", [[], ["--max-overhead", "1%", "--added-latency", "30ms"]])
@@ -137,8 +136,8 @@ def test_variables_used_in_the_sources_are_all_known() -> None:
     texts = [path.read_text(encoding="utf-8") for path in sources if path.name != Path(__file__).name]
     used = {name for text in texts for name in re.findall(r"\bCHECKPOINTD_[A-Z_]+[A-Z]\b", text)}
     assert {"CHECKPOINTD_FAULTS", "CHECKPOINTD_FENCE_HOST", "CHECKPOINTD_RUN_DIR"} <= used
-    faults = settings.OptionErrors()
-    settings._check_variables(dict.fromkeys(used, "x"), PrimaryOptions.names_of_all_roles(), faults)
+    faults = options.OptionErrors()
+    options._check_variables(dict.fromkeys(used, "x"), PrimaryOptions.names_of_all_roles(), faults)
     assert [line for line in faults.lines if "_H:" not in line] == []  # C include guards
 
 
@@ -237,7 +236,7 @@ def test_invalid_option_causes_no_conflict_error() -> None:
 def test_advanced_option_is_accepted_as_flag_but_omitted_from_help() -> None:
     assert primary("--domid", "4", "--heartbeat", "40ms").heartbeat == 40 * MS
     parser = argparse.ArgumentParser()
-    settings.add_arguments(parser, PrimaryOptions)
+    options.add_arguments(parser, PrimaryOptions)
     assert "--heartbeat" not in parser.format_help()
 
 
@@ -254,10 +253,10 @@ def test_example_configuration_equals_the_defaults(tmp_path: Path) -> None:
 
 def test_every_choice_is_accepted() -> None:
     for cls, load, needed in ((PrimaryOptions, primary, ("--domid", "4")), (SecondaryOptions, secondary, ())):
-        for name, row in settings.rows(cls).items():
+        for name, row in options.rows(cls).items():
             for choice in row.kind.metavar.split("|") if row.kind.metavar.islower() else ():
                 more = ("--replica-dir", "/x") if choice == "disk" else ()
-                load(*needed, f"--{settings.name_of(name)}={choice}", *more)
+                load(*needed, f"--{options.name_of(name)}={choice}", *more)
 
 
 def test_secondary_conflicting_options_are_rejected() -> None:
@@ -319,7 +318,7 @@ def test_metrics_addresses() -> None:
 
 def test_every_option_has_help_and_a_valid_default() -> None:
     for cls in (PrimaryOptions, SecondaryOptions):
-        for name, row in settings.rows(cls).items():
+        for name, row in options.rows(cls).items():
             assert row.help, name
             if row.default:
                 row.kind.parse(row.default)
@@ -328,7 +327,7 @@ def test_every_option_has_help_and_a_valid_default() -> None:
 @given(st.text(max_size=40))
 def test_value_parsers_raise_only_bad_value_error(text: str) -> None:
     for cls in (PrimaryOptions, SecondaryOptions):
-        for row in settings.rows(cls).values():
+        for row in options.rows(cls).values():
             with suppress(BadValueError):
                 row.kind.parse(text)
 
@@ -336,7 +335,7 @@ def test_value_parsers_raise_only_bad_value_error(text: str) -> None:
 def test_every_option_is_read_somewhere() -> None:
     sources = [path for top in ("checkpointd", "primary", "secondary") for path in (ROOT / top).rglob("*.py")]
     text = "".join(path.read_text(encoding="utf-8") for path in sources if path.name != "config.py")
-    names = {name for cls in (PrimaryOptions, SecondaryOptions) for name in settings.rows(cls)}
+    names = {name for cls in (PrimaryOptions, SecondaryOptions) for name in options.rows(cls)}
     assert {name for name in names if not re.search(rf"options\.{name}\b", text)} == {"config"}
 
 
@@ -344,4 +343,4 @@ def test_default_ports_do_not_overlap() -> None:
     fixed = {config.CONTROL_PORT, config.BULK_PORT, config.SECONDARY_METRICS_PORT}
     assert len(fixed) == 3
     assert max(fixed) < config.PRIMARY_METRICS_BASE
-    assert config.PRIMARY_METRICS_BASE + config.LAST_DOMID <= settings.PORT_LIMIT
+    assert config.PRIMARY_METRICS_BASE + config.LAST_DOMID <= options.PORT_LIMIT

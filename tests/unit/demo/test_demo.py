@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.cli.main import main
 from checkpointd.demo import scenario
-from checkpointd.demo.proof import Verdict
+from checkpointd.demo.proof import ProofResult
 from checkpointd.hypervisor.embedded.kv import LoadReport
 from checkpointd.util.errors import UsageError
 
@@ -23,7 +23,7 @@ def reported(**changes: Any) -> tuple[scenario.DemoResult, str]:
         "last": LAST,
         "standby": {"committed_epoch": 78},
         "reports": [REPORT],
-        "verdict": Verdict(5000, 16384, ""),
+        "verdict": ProofResult(5000, 16384, ""),
         "lost": [],
         "seed": 4711,
         "interval": 100_000_000,
@@ -43,7 +43,7 @@ def test_report_without_violations_is_ok() -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"verdict": Verdict(5000, 16384, "page 7 differs")}, "page 7 differs"),
+        ({"verdict": ProofResult(5000, 16384, "page 7 differs")}, "page 7 differs"),
         ({"lost": ["what was saved vanished"]}, "what was saved vanished"),
         ({"reports": [LoadReport(9, 0, 0, 1.0, ("a write vanished",))]}, "a write vanished"),
         ({"standby": {"committed_epoch": 76}}, "epoch 77 was acknowledged, and the guest runs from epoch 76"),

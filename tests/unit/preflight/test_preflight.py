@@ -25,7 +25,7 @@ from checkpointd.preflight.gather import xen_libraries
 from checkpointd.preflight.local_checks import exit_code, run_checks
 from checkpointd.preflight.peer_checks import XL_ROUNDS
 from checkpointd.preflight.result import CheckResult, Verdict
-from checkpointd.secondary import preflight as answering
+from checkpointd.secondary import preflight
 from checkpointd.secondary.guest.fencer import create_fence
 from checkpointd.util.domain import CpuPolicy
 from checkpointd.util.errors import (
@@ -566,7 +566,7 @@ def reply_of(
 ) -> CheckReply:
     """`asks`: the boot ID of the requesting host; "": this machine. `volumes`: see CheckRequest."""
     chosen = {"run_dir": tmp_path, "state_dir": tmp_path, **options}
-    return answering.answer(
+    return preflight.answer(
         CheckRequest(INFO.uuid, "web", asks or boot_id(), volumes=volumes, generations=generations),
         SecondaryOptions(**chosen),
         EmbeddedHypervisor("secondary", tmp_path),

@@ -28,19 +28,19 @@ def test_failover_logs_one_warning_with_details(caplog: pytest.LogCaptureFixture
     for part in (f"shop ({UUID})", "domain 7", "epoch 1 of 192.0.2.1", "22:13:20Z", utc(change.time), "not protected"):
         assert part in record.getMessage(), part
     assert str(reporter.reason) == change.reason
-    assert (change.guest, change.before, change.state, change.news) == ("shop", "promoting", "active", True)
+    assert (change.guest, change.before, change.state, change.recorded) == ("shop", "promoting", "active", True)
 
 
 @pytest.mark.parametrize("trying", [SecondaryState.FENCING, SecondaryState.PROMOTING])
 def test_retry_with_same_failure_is_logged_once(caplog: pytest.LogCaptureFixture, trying: SecondaryState) -> None:
     secondary = in_standby()
     reporter = GuestReporter(UUID, secondary, "shop")
-    news = []
+    recorded = []
     with caplog.at_level(logging.INFO):
         for after in (trying, SecondaryState.FAILED) * 3:
             secondary._enter(after, Problem("fence-failed", "no power switch"))
-            news.append(reporter.report_change(SecondaryState.STANDBY, None).news)
-    assert news == [True, True, False, False, False, False]
+            recorded.append(reporter.report_change(SecondaryState.STANDBY, None).recorded)
+    assert recorded == [True, True, False, False, False, False]
     assert len(caplog.records) == 2
 
 
@@ -54,7 +54,7 @@ def test_retry_with_changing_failure_is_logged_each_minute(monkeypatch: pytest.M
             secondary._enter(
                 after, secondary.reason if after is SecondaryState.FENCING else Problem("fence-failed", f"at {second}")
             )
-            if reporter.report_change(SecondaryState.STANDBY, None).news:
+            if reporter.report_change(SecondaryState.STANDBY, None).recorded:
                 logged.append((second, after))
     assert logged == [
         (0, SecondaryState.FENCING),
@@ -76,7 +76,7 @@ def test_restart_does_not_report_end_again() -> None:
     reporter = GuestReporter(UUID, secondary, last=last)
     feed(secondary, ev.GuestPolled(False, 100 * SECOND))
     assert state(secondary) is SecondaryState.ENDED
-    assert not reporter.report_change(SecondaryState.ACTIVE, None).news
+    assert not reporter.report_change(SecondaryState.ACTIVE, None).recorded
     assert reporter.since == last.time
 
 
