@@ -205,7 +205,7 @@ def test_standby_does_not_boot_its_replica(hosts: Hosts) -> None:
     alpha, beta = hosts
     _, primary, _ = protected(alpha, beta)
     elsewhere = "--listen", f"127.0.0.1:{Rig.udp_port()}"
-    assert_refused(beta.try_boot(*elsewhere), "This host is the standby")
+    assert_refused(beta.try_boot(*elsewhere), "This host is the secondary")
     assert beta.run("failover", *FORCE).returncode != 0, "heartbeats arrive"
     assert primary.stop() == 0
     assert_refused(beta.try_boot(*elsewhere), "the disks here may be stale")
