@@ -1,4 +1,4 @@
-"""What pyproject.toml has no words for: the cffi modules and the abi3 tag of the wheel."""
+"""Settings that pyproject.toml cannot express: the cffi modules and the abi3 tag of the wheel."""
 
 from setuptools import setup
 

@@ -28,7 +28,7 @@ COMMANDS = {
     "check": "check whether a guest can be protected and would fail over",
     "status": "show the daemons and guests on this host",
     "history": "show the state changes of the guests on this host",
-    "runbook": "show what to do about a state, an alert or an exit code",
+    "runbook": "show what to do about a state, problem code, alert or exit code",
     "failover": "start a guest from its replica on this host, without fencing",
     "standalone": "let a guest continue or boot on this host without its peer",
     "discard": "resolve a split brain: discard this host's copy of a guest",

@@ -1,6 +1,7 @@
-"""Finds the runbook section for a state, an alert or an exit code.
+"""Finds the runbook section for a state, a problem code, an alert or an exit code.
 
-The line "Seen as" of each section lists its symptoms: state `failed`; alert `CheckpointdOutputWaits`; exit code 8.
+Each section lists them in its first paragraph, which has no other text in backticks:
+Symptoms: state `fencing`, `failed`; code `fence-failed`; alert `CheckpointdFenceFailed`; exit code 13, 14.
 """
 
 from __future__ import annotations
@@ -21,12 +22,13 @@ def advice(state: str) -> str:
 
 
 def sections() -> dict[str, str]:
-    """Return the sections of the chapter "What to do", by title."""
-    chapter = FILE.read_text(encoding="utf-8").partition("\n## What to do\n")[2]
+    """Return the sections of the chapter "Procedures", by title."""
+    chapter = FILE.read_text(encoding="utf-8").partition("\n## Procedures\n")[2]
     return {part.partition("\n")[0]: part for part in re.split(r"^### ", chapter, flags=re.MULTILINE)[1:]}
 
 
 def names(section: str) -> list[str]:
-    """List the states, alerts and exit codes that a section covers."""
-    seen = re.search(r"^Seen as: (.*)$", section, re.MULTILINE)
-    return re.findall(r"(?<=state `)[\w -]+|(?<=alert `)\w+|(?<=exit code )\d+", seen[1]) if seen else []
+    """List the states, problem codes, alerts and exit codes that a section covers."""
+    symptoms = " ".join(section.partition("\nSymptoms: ")[2].partition("\n\n")[0].split())
+    exit_codes = re.findall(r"\d+", symptoms.partition("exit code ")[2])
+    return list(dict.fromkeys([*re.findall(r"`(.*?)`", symptoms), *exit_codes]))

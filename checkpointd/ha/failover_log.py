@@ -98,5 +98,5 @@ def lost(failover: FailoverRecord) -> Problem:
         f"Epoch {failover.epoch} was lost because {cause} during the failover. {fence_summary(failover)} "
         f"{failover.name} is not running on either host.",
         "Boot the guest on this host; the secondary detects it within 10 s. To boot it elsewhere, see "
-        "`checkpointd runbook failed`.",
+        "`checkpointd runbook failover-epoch-lost`.",
     )

@@ -211,7 +211,7 @@ def _device_model(facts: Facts, reply: CheckReply) -> CheckResult:
 def _existing_guest(reply: CheckReply) -> CheckResult:
     name = "peer guest"
     if problem := reply.split_brain:
-        hint = f"{problem.hint} See `checkpointd runbook split brain`.".lstrip()
+        hint = f"{problem.hint} See `checkpointd runbook split-brain`.".lstrip()
         return refused(name, problem.code, problem.message, hint, SplitBrainError)
     if reply.protected_from:
         return refused(

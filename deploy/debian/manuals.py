@@ -1,6 +1,6 @@
-"""Writes the manual pages and the completions for shells into a Debian package, from the commands' own help.
+"""Generates the manual pages and shell completions of the Debian package from the commands' help.
 
-manuals.py DIRECTORY, with the package's modules and tests/support in PYTHONPATH
+Usage: manuals.py DIRECTORY, with the package's modules and tests/support in PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 FILES = """\
 /etc/checkpointd.toml     options of the daemons, by role; an example is in /usr/share/doc/checkpointd/examples
 /var/lib/checkpointd      keys, ownership records (guests/) and disk journals (disks/)
-/run/checkpointd          sockets of the daemons that run"""
+/run/checkpointd          sockets of running daemons"""
 
 
 def page(name: str, text: str, parser: argparse.ArgumentParser) -> str:
-    """Format the manual page of a command, with those below it."""
+    """Format the manual page of a command, including its subcommands."""
     heading = f'.TH {name.upper().replace(" ", "-")} 8 "" "checkpointd {__version__}" "System Administration"'
     lines = [heading, ".SH NAME", f"{escaped(name.replace(' ', '-'))} \\- {escaped(text)}", ".SH SYNOPSIS"]
     lines += [*as_written(usage(parser)), ".SH DESCRIPTION", *paragraphs(parser.description or "")]
@@ -41,7 +41,7 @@ def page(name: str, text: str, parser: argparse.ArgumentParser) -> str:
 
 def first_page(parser: argparse.ArgumentParser) -> str:
     """Format the page of `checkpointd` itself: its commands, exit codes and files."""
-    text = "keep running guests alive through the loss of their host"
+    text = "high availability for Xen guests by continuous checkpointing"
     lines = [page("checkpointd", text, parser).partition("\n.SS ")[0]]
     lines += [".SH COMMANDS", *items((f"checkpointd-{name}(8)", text) for name, text in COMMANDS.items())]
     codes = {**{str(code): text for code, text in exit_codes().items()}, "128+n": "Ended by signal n."}
@@ -55,7 +55,7 @@ def items(table: Iterable[tuple[str, str]]) -> Iterator[str]:
 
 
 def paragraphs(text: str) -> Iterator[str]:
-    """Format text with paragraphs. One that has indented lines, such as a table, keeps its line breaks."""
+    """Format text with paragraphs. A paragraph with indented lines, such as a table, keeps its line breaks."""
     for paragraph in text.strip("\n").split("\n\n"):
         yield ".PP"
         yield from as_written(paragraph) if re.search(r"^ ", paragraph, re.MULTILINE) else [escaped(paragraph)]
@@ -66,7 +66,7 @@ def as_written(text: str) -> list[str]:
 
 
 def escaped(text: str) -> str:
-    """Protect characters that mean something to troff."""
+    """Escape troff's special characters."""
     text = (
         text.replace("\\", "\\e").replace("-", "\\-").replace("`", "\\(ga").replace("'", "\\(aq").replace("~", "\\(ti")
     )
@@ -85,7 +85,7 @@ def main(root: Path) -> None:
 
 
 def for_bash(completion: str) -> bytes:
-    """Let bash offer all choices, and else files. What Debian 12's shtab (1.5) writes offers only the first choice."""
+    """Make bash offer all choices, and fall back to files. Debian 12's shtab (1.5) offers only the first choice."""
     name = "current_action_choices"
     completion = completion.replace("complete -o filenames", "complete -o default -o filenames")
     completion = completion.replace(

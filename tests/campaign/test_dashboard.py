@@ -24,17 +24,17 @@ GUESTS = ("shop", "mail")
 CLIENTS = 2  # per guest
 THINK = 0.02  # s between a reply and the client's next request
 # The alerts that a failover must raise, with their deadlines in s. No other alert may fire.
-EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdHostNotSeen": 330}
+EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdExporterDown": 330}
 # Panels that are empty on a healthy system, and after the loss of the primaries.
-NOT_PROTECTED = "Not protected for"
-EMPTY_WHEN_HEALTHY = {NOT_PROTECTED, "Cut off by a dead engine"}
+NOT_PROTECTED = "Unprotected for"
+EMPTY_WHEN_HEALTHY = {NOT_PROTECTED, "Output blocked"}
 EMPTY_AFTER_FAILOVER = {
     "Protected for",
-    "Output waits, now",
-    "Output held",
-    "Output buffer in use",
-    "Interval",
-    "Age of the last epoch",
+    "Oldest buffered packet",
+    "Buffered output",
+    "Output buffer usage",
+    "Checkpoint interval",
+    "Replica age",
 }
 SCREENSHOT = ROOT / "docs/guide/dashboard.png"
 SCREENSHOT_AT = 240  # s after the failover
@@ -117,7 +117,7 @@ def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(tmp_
             time.sleep(length.scrape)
 
         failover = prometheus.firing()["CheckpointdFailover"]
-        assert "was taken over by b" in failover["annotations"]["summary"]
+        assert "has failed over to b" in failover["annotations"]["summary"]
         assert failover["labels"]["domain"] in GUESTS
         until(lambda: NOT_PROTECTED not in empty_panels(prometheus, length.scrape), "data for unprotected guests")
         if length is LONG:

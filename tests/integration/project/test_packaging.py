@@ -1,4 +1,4 @@
-"""The sdist holds all that a build needs, and its wheel all that a run needs."""
+"""The sdist contains everything needed to build, and its wheel everything needed to run."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
 
-BUILD_TIMEOUT = 300  # s; a build takes some ten
-# One call of the build backend, as pip and build make it (PEP 517), with what this environment has.
+BUILD_TIMEOUT = 300  # s; a build takes about 10 s
+# Calls the build backend as pip does (PEP 517), without build isolation.
 BACKEND = "import sys; from setuptools import build_meta; getattr(build_meta, sys.argv[1])(sys.argv[2])"
 
 
@@ -37,7 +37,7 @@ def build(kind: str, source: Path, into: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built from a copy of the sources, so that the checkout stays as it is."""
+    """Build from a copy of the sources, so that the checkout is not modified."""
     tmp = tmp_path_factory.mktemp("sdist")
     source = tmp / "source"
     source.mkdir()
@@ -52,9 +52,9 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def wheel_of(sdist: Path, directory: Path) -> Path:
-    """Built from the unpacked sdist: what that lacks is missed here."""
+    """Build from the unpacked sdist, so that a file missing from it fails the build."""
     with tarfile.open(sdist) as archive:
-        # Debian 12's Python (3.11.2) has no filters, and later ones warn where none is named.
+        # Debian 12's Python (3.11.2) has no filters, and later ones warn if none is set.
         archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, path: member)
         archive.extractall(directory / "source")
     (source,) = (directory / "source").iterdir()
@@ -62,7 +62,7 @@ def wheel_of(sdist: Path, directory: Path) -> Path:
 
 
 def sources(*kinds: str) -> set[str]:
-    """Paths, from the checkout's root, of the package's files of some kinds."""
+    """Return the package's files that match the patterns `kinds`, relative to the checkout."""
     return {
         str(Path("checkpointd") / found.relative_to(ROOT / "checkpointd"))
         for kind in kinds
@@ -71,7 +71,7 @@ def sources(*kinds: str) -> set[str]:
     }
 
 
-def test_the_sdist_holds_c_sources_headers_and_licence(sdist: Path) -> None:
+def test_sdist_contains_sources_headers_and_licence(sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
         links = [member.name for member in archive if member.issym() or member.islnk()]
@@ -81,15 +81,15 @@ def test_the_sdist_holds_c_sources_headers_and_licence(sdist: Path) -> None:
     assert links == []
 
 
-def test_the_wheel_works_without_the_checkout(sdist: Path, tmp_path: Path) -> None:
-    """This is one test, because the wheel takes ten seconds of a processor, and another worker would make its own."""
+def test_wheel_without_checkout_is_complete_and_runs(sdist: Path, tmp_path: Path) -> None:
+    """One test, because building the wheel takes 10 s of CPU time, and each worker would build its own."""
     wheel = wheel_of(sdist, tmp_path)
     assert wheel.name.split("-")[2:4] == ["cp311", "abi3"], "for every Python from 3.11 on"
-    holds_what_runs_and_nothing_else(wheel)
-    runs(wheel, tmp_path / "site")
+    check_contents(wheel)
+    check_runs(wheel, tmp_path / "site")
 
 
-def holds_what_runs_and_nothing_else(wheel: Path) -> None:
+def check_contents(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if ".dist-info/" not in name}
         entry_points = next(name for name in archive.namelist() if name.endswith("entry_points.txt"))
@@ -106,7 +106,7 @@ def holds_what_runs_and_nothing_else(wheel: Path) -> None:
     assert {name for name in names if "/csrc/" in name} == set()
 
 
-def runs(wheel: Path, site: Path) -> None:
+def check_runs(wheel: Path, site: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)
     code = (

@@ -18,7 +18,7 @@ from tests.support import ROOT
 
 PAGE = """\
 <!DOCTYPE html>
-<!-- Made from docs/reference/runbook.md by deploy/docs. -->
+<!-- Generated from docs/reference/runbook.md by deploy/docs. -->
 <html lang="en">
 <head>
 <meta charset="utf-8">
@@ -54,29 +54,30 @@ def runbook_page() -> str:
     return PAGE.format(re.sub(r'<a href="[^#][^"]*">(.*?)</a>', r"\1", html))
 
 
-def of_reference(what: str) -> Callable[[], str]:
+def from_reference(what: str) -> Callable[[], str]:
     def make() -> str:
-        from tests.support.docs import reference  # imported late, because it changes the environment of this process
+        # command_line sets this process's environment, which the options read for their defaults on import.
+        from tests.support.docs import command_line, reference  # noqa: F401
 
         return str(getattr(reference, what)())
 
     return make
 
 
-MADE: dict[str, Callable[[], str]] = {
+GENERATORS: dict[str, Callable[[], str]] = {
     "deploy/prometheus/consoles/checkpointd-runbook.html": runbook_page,
-    "docs/reference/commands.md": of_reference("page"),
-    "deploy/checkpointd.toml": of_reference("example"),
+    "docs/reference/commands.md": from_reference("page"),
+    "deploy/checkpointd.toml": from_reference("example"),
 }
 
 
 def main(check: bool) -> int:
-    old = [path for path, make in MADE.items() if _read(ROOT / path) != make()]
-    for path in old:
+    outdated = [path for path, make in GENERATORS.items() if _read(ROOT / path) != make()]
+    for path in outdated:
         print(f"{path}: {'is out of date; run deploy/docs' if check else 'written'}")
         if not check:
-            (ROOT / path).write_text(MADE[path](), encoding="utf-8")
-    return int(check and bool(old))
+            (ROOT / path).write_text(GENERATORS[path](), encoding="utf-8")
+    return int(check and bool(outdated))
 
 
 def _read(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""The reports of campaigns: each replaces its own section of the document that has it."""
+"""Writes campaign results. Each campaign replaces its own marked section of a document in docs/reports."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ DOCUMENTS = [ROOT / "docs/reports" / name for name in ("campaigns.md", "lab.md",
 
 
 def processor() -> str:
-    """The name of this machine's processor."""
+    """Return this machine's CPU model."""
     return host_info().processor
 
 
 def machine() -> str:
-    """This machine in a line, for a report."""
+    """Describe this machine in one line."""
     this = host_info()
     return f"{this.processor}, {this.cores} cores, {this.memory_gib:.0f} GiB; Linux {this.linux}, Python {this.python}"
 
 
 def _split(name: str) -> tuple[Path, str, str, str]:
-    """(document, what is before section `name`, the section, what is after it); the section must be there."""
+    """Return the document with section `name`, the text before the section, the section, and the text after it."""
     begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
     for path in DOCUMENTS:
         head, found, rest = path.read_text(encoding="utf-8").partition(begin)
@@ -36,12 +36,12 @@ def _split(name: str) -> tuple[Path, str, str, str]:
 
 
 def read_section(name: str) -> str:
-    """The text between the markers of section `name`."""
+    """Return the text between the markers of section `name`."""
     return _split(name)[2]
 
 
 def write_section(name: str, text: str) -> None:
-    """Put `text` there."""
+    """Replace the content of section `name`."""
     path, before, _, after = _split(name)
     path.write_text(before + text + after, encoding="utf-8")
 

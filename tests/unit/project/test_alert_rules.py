@@ -1,4 +1,4 @@
-"""When the alerts of deploy/prometheus fire and when they do not: promtool evaluates them on stories made up here."""
+"""Evaluates the alert rules of deploy/prometheus with promtool, on synthetic scenarios."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from tests.support.rigs.prometheus import DEPLOY, program
 
 RULES = DEPLOY / "prometheus" / "alerts.yml"
 EVERY = 30  # s between two samples, and between two evaluations
-ENGINE = {"role": "primary", "instance": "a", "domain": "shop", "uuid": "1"}
-STANDBY = {"role": "secondary", "instance": "b", "domain": "shop", "uuid": "1"}
+PRIMARY = {"role": "primary", "instance": "a", "domain": "shop", "uuid": "1"}
+SECONDARY = {"role": "secondary", "instance": "b", "domain": "shop", "uuid": "1"}
 
 Value = float | None  # None: no sample
-Story = dict[str, "str"]
+Samples = dict[str, str]  # values by series, in promtool's notation
 
 
-def series(name: str, labels: dict[str, str], *spans: tuple[float, Value | Callable[[float], Value]]) -> Story:
-    """A series of values: for so many minutes the same value, or the result of a function of the time (s)."""
+def series(name: str, labels: dict[str, str], *spans: tuple[float, Value | Callable[[float], Value]]) -> Samples:
+    """Build a series. Each span has a length in minutes, and a constant or a function of the time in seconds."""
     values: list[Value] = []
     for minutes, value in spans:
         for _ in range(int(minutes * 60 / EVERY)):
@@ -35,13 +35,13 @@ def series(name: str, labels: dict[str, str], *spans: tuple[float, Value | Calla
     return {f"checkpointd_{name}{{{selector}}}" if name != "up" else f"up{{{selector}}}": text}
 
 
-def states(labels: dict[str, str], *spans: tuple[float, str]) -> Story:
-    """The series that tell the state of one side, and since when its guest is protected or not."""
-    story: Story = {}
+def states(labels: dict[str, str], *spans: tuple[float, str]) -> Samples:
+    """Build the state series of one role, and its protected and unprotected timestamps."""
+    samples: Samples = {}
     known = PrimaryState if labels["role"] == "primary" else SecondaryState
     for state in map(str, known):
         each = [(minutes, float(now == state) if now else None) for minutes, now in spans]
-        story |= series("state", {**labels, "checkpointd_state": state}, *each)
+        samples |= series("state", {**labels, "checkpointd_state": state}, *each)
     good, idle = {"protected", "standby"}, {"", "invalidated", "ended"}
     for name, wanted in (("protected", True), ("unprotected", False)):
         moments: list[tuple[float, Value]] = []
@@ -52,166 +52,169 @@ def states(labels: dict[str, str], *spans: tuple[float, str]) -> Story:
                 since = now
             moments.append((minutes, since if kind is wanted else None))
             before, now = kind, now + minutes * 60
-        story |= series(f"{name}_timestamp_seconds", labels, *moments)
-    return story
+        samples |= series(f"{name}_timestamp_seconds", labels, *moments)
+    return samples
 
 
-def counted(name: str, labels: dict[str, str], before: float, then: float, after: float, most: float = 1) -> Story:
-    """A counter that is 0, grows to `most` within `then` minutes, and stays."""
+def counter(name: str, labels: dict[str, str], before: float, then: float, after: float, most: float = 1) -> Samples:
+    """Build a counter that rises from 0 to `most` within `then` minutes, and stays there."""
     rise = (then, lambda now: (now - before * 60 + EVERY) / then / 60 * most)
     return series(name, labels, (before, 0), rise, (after, most))
 
 
-def held_for_long(minutes: float, limit: float = 5) -> Story:
-    """The limit for output that waits. Without it no wait is too long."""
-    return series("output_max_delay_seconds", ENGINE, (minutes, limit))
+def max_output_delay(minutes: float, limit: float = 5) -> Samples:
+    """Build the series of --max-output-delay. The alert on delayed output cannot fire without it."""
+    return series("output_max_delay_seconds", PRIMARY, (minutes, limit))
 
 
-def healthy(minutes: float) -> Story:
-    committed = series("last_committed_timestamp_seconds", STANDBY, (minutes, lambda now: now))
-    waits = series("output_waiting_seconds", ENGINE, (minutes, 0.15))
-    interval = series("interval_seconds", ENGINE, (minutes, 0.1)) | held_for_long(minutes)
+def healthy(minutes: float) -> Samples:
+    committed = series("last_committed_timestamp_seconds", SECONDARY, (minutes, lambda now: now))
+    waits = series("output_waiting_seconds", PRIMARY, (minutes, 0.15))
+    interval = series("interval_seconds", PRIMARY, (minutes, 0.1)) | max_output_delay(minutes)
     up = series("up", {"job": "checkpointd", "instance": "a"}, (minutes, 1))
-    ready = series("ready", STANDBY, (minutes, 1))
-    answers = series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (minutes, 1))
-    both = states(ENGINE, (minutes, "protected")) | states(STANDBY, (minutes, "standby"))
-    return committed | waits | interval | up | ready | answers | both
+    ready = series("ready", SECONDARY, (minutes, 1))
+    daemon_up = series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (minutes, 1))
+    both = states(PRIMARY, (minutes, "protected")) | states(SECONDARY, (minutes, "standby"))
+    return committed | waits | interval | up | ready | daemon_up | both
 
 
-def pauses(minutes: float, after: float) -> Story:
-    """Metrics of an epoch a second, each with a pause between 50 and 100 ms, until the engine is gone."""
+def pauses(minutes: float, after: float) -> Samples:
+    """Build the metrics of one epoch per second, each with a pause of 50 to 100 ms, until the primary exits."""
     name, ends = "epoch_pause_seconds_bucket", (after, None)
-    short = series(name, {**ENGINE, "le": "0.05"}, (minutes, 0), ends)
-    long = series(name, {**ENGINE, "le": "0.1"}, (minutes, lambda now: now), ends)
-    return short | long | series(name, {**ENGINE, "le": "+Inf"}, (minutes, lambda now: now), ends)
+    short = series(name, {**PRIMARY, "le": "0.05"}, (minutes, 0), ends)
+    long = series(name, {**PRIMARY, "le": "0.1"}, (minutes, lambda now: now), ends)
+    return short | long | series(name, {**PRIMARY, "le": "+Inf"}, (minutes, lambda now: now), ends)
 
 
-# What happens, and which alerts fire after so many minutes. After a failover that goes as it should: the guest is
-# not protected, which is true, and its host does not answer, which is true, too.
-STORIES: dict[str, tuple[Story, dict[float, set[str]]]] = {
-    "all is well": (healthy(20) | pauses(0, 20), {minute: set() for minute in range(20)}),
+# The samples of each scenario, and the alerts that must be firing at given minutes. A successful failover also raises
+# Unprotected and ExporterDown, because the guest has no secondary and its old host is off.
+SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
+    "healthy": (healthy(20) | pauses(0, 20), {minute: set() for minute in range(20)}),
     "a failover": (
-        states(ENGINE, (5, "protected"), (15, ""))
-        | states(STANDBY, (5, "standby"), (15, "active"))
-        | series("last_committed_timestamp_seconds", ENGINE, (5, lambda now: now), (15, None))
-        | series("last_committed_timestamp_seconds", STANDBY, (5, lambda now: now), (15, 299))
-        | series("output_waiting_seconds", ENGINE, (5, 0.15), (15, None))
-        | series("interval_seconds", ENGINE, (5, 0.1), (15, None))
-        | series("ready", STANDBY, (20, 1))
-        | series("failovers_total", {**STANDBY, "reason": "peer-timeout"}, (5, 0), (15, 1))
+        states(PRIMARY, (5, "protected"), (15, ""))
+        | states(SECONDARY, (5, "standby"), (15, "active"))
+        | series("last_committed_timestamp_seconds", PRIMARY, (5, lambda now: now), (15, None))
+        | series("last_committed_timestamp_seconds", SECONDARY, (5, lambda now: now), (15, 299))
+        | series("output_waiting_seconds", PRIMARY, (5, 0.15), (15, None))
+        | series("interval_seconds", PRIMARY, (5, 0.1), (15, None))
+        | series("ready", SECONDARY, (20, 1))
+        | series("failovers_total", {**SECONDARY, "reason": "peer-timeout"}, (5, 0), (15, 1))
         | series("up", {"job": "checkpointd", "instance": "a"}, (5, 1), (15, 0))
         | series("up", {"job": "checkpointd", "instance": "b"}, (20, 1))
         | pauses(5, 15),
         {4.5: set(), 5: {"Failover"}}
         | {minute: {"Failover", "Unprotected"} for minute in (6.5, 7, 8, 9)}
-        | {minute: {"Failover", "Unprotected", "HostNotSeen"} for minute in range(10, 16)},
+        | {minute: {"Failover", "Unprotected", "ExporterDown"} for minute in range(10, 16)},
     ),
     "a split brain, until one copy is discarded": (
-        series("split_brain", STANDBY, (5, 0), (10, 1), (5, 0)),
+        series("split_brain", SECONDARY, (5, 0), (10, 1), (5, 0)),
         {4: set(), 5: {"SplitBrain"}, 14: {"SplitBrain"}, 15: set()},
     ),
     "the undo log overflows, until the resync completes": (
-        series("disks_undo_log_overflowed", STANDBY, (5, 0), (10, 1), (5, 0)),
+        series("disks_undo_log_overflowed", SECONDARY, (5, 0), (10, 1), (5, 0)),
         {4: set(), 5: {"UndoLogOverflowed"}, 14: {"UndoLogOverflowed"}, 15: set()},
     ),
-    "protected again from its standby": (
-        states(STANDBY, (5, "standby"), (15, "active"))
-        | states({**ENGINE, "instance": "b"}, (8, ""), (1, "syncing"), (11, "protected"))
-        | states({**STANDBY, "instance": "c"}, (8, ""), (1, "syncing"), (11, "standby")),
+    "protected again after a failover": (
+        states(SECONDARY, (5, "standby"), (15, "active"))
+        | states({**PRIMARY, "instance": "b"}, (8, ""), (1, "syncing"), (11, "protected"))
+        | states({**SECONDARY, "instance": "c"}, (8, ""), (1, "syncing"), (11, "standby")),
         {7: {"Unprotected"}, 8.5: {"Unprotected"}, 9: set(), 15: set()},
     ),
-    "the guest has ended where it was taken over": (
-        states(STANDBY, (5, "standby"), (5, "active"), (10, "ended")),
+    "the promoted guest ends": (
+        states(SECONDARY, (5, "standby"), (5, "active"), (10, "ended")),
         {9: {"Unprotected"}, 10: set(), 19: set()},
     ),
-    "the standby is lost, and comes back": (
-        states(ENGINE, (5, "protected"), (5, "disconnected"), (10, "protected"))
-        | series("interval_seconds", ENGINE, (20, 0.1))
-        | held_for_long(20)
-        | series("output_waiting_seconds", ENGINE, (5, 0.1), (5, lambda now: now - 299), (10, 0.1)),
-        {4: set(), 5.5: {"OutputWaits"}, 6.5: {"OutputWaits", "Unprotected"}, 10: set(), 15: set()},
+    "the secondary is lost, and returns": (
+        states(PRIMARY, (5, "protected"), (5, "disconnected"), (10, "protected"))
+        | series("interval_seconds", PRIMARY, (20, 0.1))
+        | max_output_delay(20)
+        | series("output_waiting_seconds", PRIMARY, (5, 0.1), (5, lambda now: now - 299), (10, 0.1)),
+        {4: set(), 5.5: {"OutputDelayed"}, 6.5: {"OutputDelayed", "Unprotected"}, 10: set(), 15: set()},
     ),
-    "output waits for a long interval, as it must": (
-        series("interval_seconds", ENGINE, (5, 10))
-        | held_for_long(5)
-        | series("output_waiting_seconds", ENGINE, (5, 12)),
+    "output is buffered for one long interval": (
+        series("interval_seconds", PRIMARY, (5, 10))
+        | max_output_delay(5)
+        | series("output_waiting_seconds", PRIMARY, (5, 12)),
         {4: set()},
     ),
-    "output waits, and its limit is soon reached": (
-        series("interval_seconds", ENGINE, (5, 0.1))
-        | held_for_long(5, 30)
-        | series("output_waiting_seconds", ENGINE, (4, 30), (1, 40)),
-        {3: set(), 4.5: {"OutputWaits"}},
+    "output delay reaches its limit, then exceeds it": (
+        series("interval_seconds", PRIMARY, (5, 0.1))
+        | max_output_delay(5, 30)
+        | series("output_waiting_seconds", PRIMARY, (4, 30), (1, 40)),
+        {3: set(), 4.5: {"OutputDelayed"}},
     ),
-    "the engine died, and nobody starts it again": (
-        states(ENGINE, (5, "protected"), (5, "")) | states(STANDBY, (5, "standby"), (5, "engine-lost")),
+    "the engine dies and is not restarted": (
+        states(PRIMARY, (5, "protected"), (5, "")) | states(SECONDARY, (5, "standby"), (5, "engine-lost")),
         {5.5: set(), 7: {"Unprotected"}},
     ),
-    "engine and standby died, and answers wait": (
-        states(ENGINE, (5, "protected"), (10, ""))
-        | series("output_blocked", {**ENGINE, "role": "exporter"}, (5, None), (10, 1)),
-        {5.5: set(), 7: {"OutputLeftShut"}},
+    "both daemons die, and output is blocked": (
+        states(PRIMARY, (5, "protected"), (10, ""))
+        | series("output_blocked", {**PRIMARY, "role": "exporter"}, (5, None), (10, 1)),
+        {5.5: set(), 7: {"OutputBlocked"}},
     ),
-    "an engine is restarted, and cannot reach its standby": (
-        states(ENGINE, (5, "protected"), (0.5, ""), (9.5, "connecting"))
-        | series("output_blocked", {**ENGINE, "role": "exporter"}, (5, None), (10, 1)),
+    "an engine is restarted, and cannot reach its secondary": (
+        states(PRIMARY, (5, "protected"), (0.5, ""), (9.5, "connecting"))
+        | series("output_blocked", {**PRIMARY, "role": "exporter"}, (5, None), (10, 1)),
         {7: {"Unprotected"}},
     ),
-    "the fence fails until somebody mends it": (
-        states(STANDBY, (5, "standby"), *[(0.5, "fencing"), (0.5, "failed")] * 3, (12, "active"))
-        | counted("fence_attempts_total", {**STANDBY, "result": "failed"}, 5, 3, 12, 180),
+    "the fence fails until it is repaired": (
+        states(SECONDARY, (5, "standby"), *[(0.5, "fencing"), (0.5, "failed")] * 3, (12, "active"))
+        | counter("fence_attempts_total", {**SECONDARY, "result": "failed"}, 5, 3, 12, 180),
         {4: set()}
-        | {minute: {"FenceFailed", "NotActivated", "Unprotected"} for minute in (6.5, 7, 7.5)}
+        | {minute: {"FenceFailed", "FailoverFailed", "Unprotected"} for minute in (6.5, 7, 7.5)}
         | {minute: {"Unprotected"} for minute in (8, 8.5, 15)},
     ),
-    "a standby that could not go on": (
-        healthy(10) | series("ready", STANDBY, (5, 1), (5, 0)),
-        {4: set(), 7: {"StandbyNotReady"}},
+    "the secondary is not ready": (
+        healthy(10) | series("ready", SECONDARY, (5, 1), (5, 0)),
+        {4: set(), 7: {"SecondaryNotReady"}},
     ),
-    "nothing is committed, though both sides are well": (
-        healthy(10) | series("last_committed_timestamp_seconds", STANDBY, (5, lambda now: now), (5, 300)),
-        {5: set(), 7: {"NotCommitting"}},
+    "nothing is committed, although both roles are healthy": (
+        healthy(10) | series("last_committed_timestamp_seconds", SECONDARY, (5, lambda now: now), (5, 300)),
+        {5: set(), 7: {"ReplicationStalled"}},
     ),
     "protection is stopped": (
-        states(ENGINE, (5, "protected"), (75, "")) | states(STANDBY, (5, "standby"), (75, "invalidated")),
+        states(PRIMARY, (5, "protected"), (75, "")) | states(SECONDARY, (5, "standby"), (75, "invalidated")),
         {6: set(), 8: {"ProtectionEnded"}, 60: {"ProtectionEnded"}, 70: set()},
     ),
-    "another standby takes its place": (
-        states(ENGINE, (5, "protected"), (1, "syncing"), (9, "protected"))
-        | states(STANDBY, (5, "standby"), (10, "invalidated"))
-        | states({**STANDBY, "instance": "c"}, (5, ""), (1, "syncing"), (9, "standby")),
+    "the secondary is replaced": (
+        states(PRIMARY, (5, "protected"), (1, "syncing"), (9, "protected"))
+        | states(SECONDARY, (5, "standby"), (10, "invalidated"))
+        | states({**SECONDARY, "instance": "c"}, (5, ""), (1, "syncing"), (9, "standby")),
         {8: set(), 14: set()},
     ),
-    "missed dirt": (counted("audit_mismatches_total", STANDBY, 5, 1, 64), {4: set(), 7: {"AuditMismatch"}, 69: set()}),
+    "missed writes": (
+        counter("audit_mismatches_total", SECONDARY, 5, 1, 64),
+        {4: set(), 7: {"AuditMismatch"}, 69: set()},
+    ),
     "a disk of a host fails slowly": (
-        series("disk_damaged_regions", ENGINE, (5, 0), (5, 1)),
-        {4: set(), 6: {"DiskDiffers"}},
+        series("disk_damaged_regions", PRIMARY, (5, 0), (5, 1)),
+        {4: set(), 6: {"DiskMismatch"}},
     ),
     "storage hangs, and recovers": (
-        series("storage_stalled_seconds", STANDBY, (5, 0), (5, 20), (5, 0)),
+        series("storage_stalled_seconds", SECONDARY, (5, 0), (5, 20), (5, 0)),
         {4: set(), 6: {"StorageStalled"}, 11: set()},
     ),
     "more output than the buffer holds": (
-        counted("output_dropped_packets_total", ENGINE, 5, 1, 14, 50),
+        counter("output_dropped_packets_total", PRIMARY, 5, 1, 14, 50),
         {4: set(), 7: {"OutputDropped"}, 15: set()},
     ),
-    "long pauses, until the engine is gone": (
-        pauses(15, 5) | series("interval_seconds", ENGINE, (15, 1), (5, None)),
-        {4: set(), 10: {"PauseLong"}, 14: {"PauseLong"}, 15: set(), 17: set()},
+    "long pauses, until the engine exits": (
+        pauses(15, 5) | series("interval_seconds", PRIMARY, (15, 1), (5, None)),
+        {4: set(), 10: {"LongPauses"}, 14: {"LongPauses"}, 15: set(), 17: set()},
     ),
     "a daemon hangs": (
         healthy(10) | series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (5, 1), (5, 0)),
-        {5: set(), 7: {"DaemonStuck"}},
+        {5: set(), 7: {"DaemonUnresponsive"}},
     ),
 }
 
 
 def case(name: str) -> dict[str, Any]:
-    story, expected = STORIES[name]
+    samples, expected = SCENARIOS[name]
     return {
         "name": name,
         "interval": f"{EVERY}s",
-        "input_series": [{"series": series, "values": values} for series, values in story.items()],
+        "input_series": [{"series": series, "values": values} for series, values in samples.items()],
         "promql_expr_test": [
             {
                 "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
@@ -230,14 +233,14 @@ def promtool(*arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("name", STORIES)
-def test_alerts_fire_when_they_are_true(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_alerts_in_scenario_fire_exactly_as_expected(name: str, tmp_path: Path) -> None:
     file = tmp_path / "test.yml"
     file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": f"{EVERY}s", "tests": [case(name)]}))
     promtool("test", "rules", str(file))
 
 
-def test_each_alert_has_a_story_in_which_it_fires() -> None:
+def test_every_alert_fires_in_some_scenario() -> None:
     promtool("check", "rules", str(RULES))
     named = set(re.findall(r"- alert: Checkpointd(\w+)", RULES.read_text()))
-    assert named == set().union(*(alerts for _, expected in STORIES.values() for alerts in expected.values()))
+    assert named == set().union(*(alerts for _, expected in SCENARIOS.values() for alerts in expected.values()))

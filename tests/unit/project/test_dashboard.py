@@ -1,4 +1,4 @@
-"""The dashboard of deploy/grafana is one to Grafana: checked against the types that Grafana publishes of its schema."""
+"""Validates the dashboard in deploy/grafana against Grafana's published schema and the daemons' metrics."""
 
 from __future__ import annotations
 
@@ -24,84 +24,84 @@ from tests.support.rigs.prometheus import DEPLOY
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
 
 
-def faults(document: dict[str, Any]) -> list[str]:
-    """Name what Grafana's schema does not allow: unknown fields, and values of a wrong type."""
+def schema_errors(document: dict[str, Any]) -> list[str]:
+    """List the schema violations: unknown fields, and values of the wrong type."""
     register_default_plugins()
     model = Dashboard.from_json(document)
-    known = json.loads(JSONEncoder().encode(model))  # fields that the schema does not have are lost on the way
-    return [*lost(document, known, "$"), *wrong(model, Dashboard, "$")]
+    known = json.loads(JSONEncoder().encode(model))  # fields that are not in the schema are dropped
+    return [*unknown_fields(document, known, "$"), *type_errors(model, Dashboard, "$")]
 
 
-def lost(given: Any, known: Any, at: str) -> Iterator[str]:
+def unknown_fields(given: Any, known: Any, at: str) -> Iterator[str]:
     match given, known:
         case dict(), dict():
             for key, value in given.items():
                 if key in known:
-                    yield from lost(value, known[key], f"{at}.{key}")
+                    yield from unknown_fields(value, known[key], f"{at}.{key}")
                 else:
                     yield f"{at}.{key}: no such field"
         case list(), list():
             for index, (one, other) in enumerate(zip(given, known, strict=True)):
-                yield from lost(one, other, f"{at}[{index}]")
+                yield from unknown_fields(one, other, f"{at}[{index}]")
         case _ if given != known:
-            yield f"{at}: {given!r} is taken for {known!r}"
+            yield f"{at}: {given!r} is decoded as {known!r}"
 
 
-def wrong(value: Any, kind: Any, at: str) -> Iterator[str]:
-    """Name what in `value` is not of the type `kind`, a class or an annotation."""
+def type_errors(value: Any, kind: Any, at: str) -> Iterator[str]:
+    """Yield the parts of `value` that do not match `kind`, a class or an annotation."""
     arguments = typing.get_args(kind)
-    if kind in (object, typing.Any):  # what a panel of this type has, which knows its own types
+    if kind in (object, typing.Any):  # panel-specific options, which have their own annotations
         kind = type(value)
     match typing.get_origin(kind) or kind:
         case typing.Union | types.UnionType:
-            tried = [list(wrong(value, one, at)) for one in arguments]
+            tried = [list(type_errors(value, one, at)) for one in arguments]
             yield from min(tried, key=len)
         case typing.Literal:
             if value not in arguments:
-                yield f"{at}: {value!r} is none of {arguments}"
+                yield f"{at}: {value!r} is not one of {arguments}"
         case origin if origin in (list, dict):
             if not isinstance(value, origin):
-                yield f"{at}: {value!r} is no {origin.__name__}"
+                yield f"{at}: {value!r} is not a {origin.__name__}"
                 return
             for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-                yield from wrong(item, arguments[-1] if arguments else object, f"{at}[{key}]")
+                yield from type_errors(item, arguments[-1] if arguments else object, f"{at}[{key}]")
         case origin if issubclass(origin, enum.Enum):
             if value not in list(origin):
-                yield f"{at}: {value!r} is none of {[str(one.value) for one in origin]}"
+                yield f"{at}: {value!r} is not one of {[str(one.value) for one in origin]}"
         case origin:
             number = origin is float and type(value) is int
             if not number and (not isinstance(value, origin) or (type(value) is bool and origin is not bool)):
-                yield f"{at}: {value!r} is no {origin.__name__}"
+                yield f"{at}: {value!r} is not a {origin.__name__}"
             elif hasattr(value, "to_json"):
                 for name, hint in typing.get_type_hints(type(value)).items():
-                    yield from wrong(getattr(value, name), hint, f"{at}.{name}")
+                    yield from type_errors(getattr(value, name), hint, f"{at}.{name}")
 
 
-def test_grafana_takes_it() -> None:
-    assert faults(DASHBOARD) == []
+def test_dashboard_matches_grafana_schema() -> None:
+    assert schema_errors(DASHBOARD) == []
 
 
 @pytest.mark.parametrize(
     ("path", "value"),
     [
         (("panels", 0, "gridPos", "w"), "wide"),
-        (("panels", 0, "titel"), "a slip"),
+        (("panels", 0, "titel"), "a typo"),
         (("panels", 0, "options", "colorMode"), "loud"),
         (("panels", 4, "options", "showValue"), "sometimes"),
         (("panels", 5, "fieldConfig", "defaults", "custom", "lineWidth"), "2"),
-        (("panels", 5, "targets", 0, "legend"), "unknown to a query of Prometheus"),
+        (("panels", 5, "targets", 0, "legend"), "not a field of a Prometheus query"),
         (("panels", 5, "targets", 0, "instant"), 1),
         (("templating", "list", 1, "type"), "question"),
         (("refresh",), True),
     ],
 )
-def test_a_slip_is_found(path: tuple[str | int, ...], value: object) -> None:
+def test_schema_check_with_invalid_field_reports_error(path: tuple[str | int, ...], value: object) -> None:
     document = copy.deepcopy(DASHBOARD)
     place: Any = document
     for key in path[:-1]:
         place = place[key]
     place[path[-1]] = value
-    assert faults(document)
+    assert schema_errors(document)
 
 
 def test_panels_do_not_overlap() -> None:
@@ -114,19 +114,19 @@ def test_panels_do_not_overlap() -> None:
     assert len({panel["id"] for panel in DASHBOARD["panels"]}) == len(DASHBOARD["panels"])
 
 
-def test_the_page_of_prometheus_knows_each_unit() -> None:
+def test_prometheus_console_supports_every_panel_unit() -> None:
     page = (DEPLOY / "prometheus" / "consoles" / "checkpointd.html").read_text()
     known = {*re.findall(r"^  (\w+): \[\[", page, re.MULTILINE), *re.findall(r'unit === "(\w+)"', page)}
     with_numbers = [panel for panel in DASHBOARD["panels"] if panel["type"] != "state-timeline"]
     assert {panel["fieldConfig"]["defaults"]["unit"] for panel in with_numbers} <= known
 
 
-def test_queries_are_about_series_and_states_that_exist() -> None:
+def test_panel_queries_use_existing_series_and_states() -> None:
     secondary = SecondaryMetrics(list(SecondaryState))
     secondary.domain("uuid")
     known = set()
     for metrics in (PrimaryMetrics("kv", "uuid", list(PrimaryState)), secondary, ExporterMetrics()):
-        for family in metrics.registry.collect():  # a family by a label that is not known yet has no samples
+        for family in metrics.registry.collect():  # a family has no samples until its label values occur
             known |= {family.name, f"{family.name}_total", *(sample.name for sample in family.samples)}
     states = {str(state) for state in (*PrimaryState, *SecondaryState)}
     for panel in DASHBOARD["panels"]:

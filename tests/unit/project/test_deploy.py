@@ -23,12 +23,12 @@ def series() -> set[str]:
     every = (PrimaryMetrics("kv", "uuid", STATES), secondary, ExporterMetrics())
     registries = [metrics.registry for metrics in every]
     families = [family for registry in registries for family in registry.collect()]
-    # Moments that have not come, and counters by a label whose values are not known yet.
-    to_come = {name for family in families if not family.samples for name in (family.name, f"{family.name}_total")}
-    return to_come | {sample.name for family in families for sample in family.samples}
+    # Timestamps of events that have not occurred, and counters without label values yet.
+    empty = {name for family in families if not family.samples for name in (family.name, f"{family.name}_total")}
+    return empty | {sample.name for family in families for sample in family.samples}
 
 
-def test_alerts_are_on_series_that_exist() -> None:
+def test_alerts_use_existing_series() -> None:
     text = (DEPLOY / "prometheus" / "alerts.yml").read_text()
     expressions = re.findall(r"expr: (.*?)\n        (?:for|labels):", text, re.DOTALL)
     named = set(re.findall(r"\bcheckpointd_\w+", " ".join(expressions)))
@@ -36,7 +36,7 @@ def test_alerts_are_on_series_that_exist() -> None:
     assert named - series() - {"checkpointd_state"} == set()
 
 
-def test_alerts_name_states_that_exist() -> None:
+def test_alerts_use_existing_states() -> None:
     text = (DEPLOY / "prometheus" / "alerts.yml").read_text()
     named = "|".join(re.findall(r'checkpointd_state=~"(.*?)"', text)).split("|")
     assert len(named) > 2
@@ -51,7 +51,7 @@ def test_alerts_name_states_that_exist() -> None:
         ("checkpointd-exporter.service", config.ExporterOptions),
     ],
 )
-def test_units_use_options_and_exit_codes_that_exist(unit: str, cls: type[options.Options]) -> None:
+def test_units_use_existing_options_and_exit_codes(unit: str, cls: type[options.Options]) -> None:
     text = (DEPLOY / "systemd" / unit).read_text()
     (command,) = re.findall(r"^ExecStart=/usr/bin/checkpointd (.*)$", text, re.MULTILINE)
     role, *arguments = command.split()

@@ -1,4 +1,4 @@
-"""Whatever people may see has a section in the runbook, which says what to do and what never to do."""
+"""The runbook has a section for every state, alert and exit code, and for every problem code that needs an operator."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 
 from checkpointd.cli import main
 from checkpointd.daemon import runbook
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
@@ -19,28 +20,61 @@ from tests.support.rigs.prometheus import DEPLOY
 
 SECTIONS = runbook.sections()
 ALERTS = dict(re.findall(r"- alert: (\w+)\n.*?#([\w-]+)\"", (DEPLOY / "prometheus/alerts.yml").read_text(), re.DOTALL))
-FOUR = ["Is the guest running?", "What happened", "Do this", "Never do this"]
+FIELDS = ["Guest", "Cause", "Action", "Never"]
+STATES = [*map(str, [*PrimaryState, *SecondaryState])]
+# Reasons for routine or transient states, and alarms about faults that the daemons recover from.
+NO_ACTION = {
+    *("guest-restarted", "released", "unknown-session", "fenced-after-end", "stop-requested", "later-term"),
+    *("peer-restarted", "peer-reconnected", "peer-timeout-raised"),
+    *("no-replica", "replica-invalidated"),
+}
 
 
-@pytest.mark.parametrize(
-    "seen", [*map(str, [*PrimaryState, *SecondaryState]), *ALERTS, *(str(code) for code in main.exit_codes() if code)]
-)
-def test_whatever_is_seen_has_a_section(seen: str) -> None:
-    assert [title for title, text in SECTIONS.items() if seen in runbook.names(text)]
+def covered() -> set[str]:
+    return {name for text in SECTIONS.values() for name in runbook.names(text)}
 
 
-def test_each_section_answers_the_same_four_questions() -> None:
+def product_source() -> str:
+    paths = [path for package in ("checkpointd", "primary", "secondary") for path in (ROOT / package).rglob("*.py")]
+    return "\n".join(path.read_text(encoding="utf-8") for path in paths)
+
+
+@pytest.mark.parametrize("name", [*STATES, *ALERTS, *(str(code) for code in main.exit_codes() if code)])
+def test_every_state_alert_and_exit_code_has_section(name: str) -> None:
+    assert name in covered()
+
+
+def test_every_code_of_state_machines_and_start_gate_has_section() -> None:
+    text = "".join((ROOT / role / "machine/problems.py").read_text() for role in ("primary", "secondary"))
+    codes = {*re.findall(r'(?:Problem\(|_caused\(|code=)\s*"([\w-]+)"', text), *map(str, RefusalCode)}
+    assert codes - covered() == NO_ACTION
+
+
+def test_every_code_in_runbook_exists() -> None:
+    literals = set(re.findall(r'"([a-z][a-z -]*)"', product_source()))
+    literals |= {f"volume-{how}" for how in literals}  # built from a verb in secondary/disk/replica.py
+    assert {name for name in covered() if not name.isdigit()} - {*STATES, *ALERTS} - literals == set()
+
+
+def test_every_runbook_reference_in_messages_finds_section() -> None:
+    text = product_source() + (DEPLOY / "prometheus/alerts.yml").read_text()
+    names = set(re.findall(r"`checkpointd runbook ([a-z][a-z -]*)`", text))
+    assert names
+    assert names <= covered()
+
+
+def test_every_section_has_same_four_fields() -> None:
     for text in SECTIONS.values():
-        assert re.findall(r"^- \*\*(.*?):?\*\*", text, re.MULTILINE) == FOUR
+        assert re.findall(r"^- \*\*(.*?):?\*\*", text, re.MULTILINE) == FIELDS
 
 
-def test_an_alert_leads_to_the_section_that_names_it() -> None:
+def test_alert_runbook_url_points_to_its_section() -> None:
     assert len(ALERTS) > 10
-    for alert, place in ALERTS.items():
-        assert place in [anchor(title) for title, text in SECTIONS.items() if alert in runbook.names(text)]
+    for alert, target in ALERTS.items():
+        assert target in [anchor(title) for title, text in SECTIONS.items() if alert in runbook.names(text)]
 
 
-def test_a_state_that_wants_a_person_names_the_command_that_helps(capsys: pytest.CaptureFixture[str]) -> None:
+def test_advice_for_state_needing_action_prints_its_section(capsys: pytest.CaptureFixture[str]) -> None:
     for state in runbook.NEEDS_ACTION:
         command = re.search(r"`checkpointd (.*)`", runbook.advice(state))
         assert command
@@ -49,12 +83,17 @@ def test_a_state_that_wants_a_person_names_the_command_that_helps(capsys: pytest
     assert runbook.advice("protected") == ""
 
 
-def test_words_find_each_section_that_has_them(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.main(["runbook", "no", "answers"]) == 0
-    assert "THE STANDBY IS SILENT" in capsys.readouterr().out
+def test_command_with_free_text_prints_matching_sections(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.main(["runbook", "output", "is", "blocked,", "because"]) == 0
+    assert "SECONDARY IS UNREACHABLE" in capsys.readouterr().out
     assert main.main(["runbook", "xyzzy"]) == 2
 
 
-def test_documents_that_are_made_are_of_today() -> None:
-    made = subprocess.run([sys.executable, generate.__file__, "--check"], capture_output=True, text=True, cwd=ROOT)
-    assert (made.stdout, made.returncode) == ("", 0), made.stderr
+def test_command_with_problem_code_prints_only_its_section(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.main(["runbook", "failover-epoch-lost"]) == 0
+    assert re.findall(r"^[A-Z ]+$", capsys.readouterr().out, re.MULTILINE) == ["FAILOVER LOST THE EPOCH"]
+
+
+def test_generated_documents_are_up_to_date() -> None:
+    result = subprocess.run([sys.executable, generate.__file__, "--check"], capture_output=True, text=True, cwd=ROOT)
+    assert (result.stdout, result.returncode) == ("", 0), result.stderr

@@ -1,4 +1,4 @@
-# For /etc/grafana/provisioning/dashboards: shows the dashboards that lie in this folder, such as checkpointd.json.
+# Install in /etc/grafana/provisioning/dashboards. Loads the dashboards in `path`, such as checkpointd.json.
 apiVersion: 1
 providers:
   - name: checkpointd

@@ -1,4 +1,4 @@
-# For /etc/grafana/provisioning/datasources, where no Prometheus is known to Grafana yet. The dashboard takes any of them.
+# Install in /etc/grafana/provisioning/datasources if Grafana has no Prometheus data source yet.
 apiVersion: 1
 datasources:
   - name: Prometheus
