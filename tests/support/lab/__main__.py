@@ -135,7 +135,7 @@ def parser() -> argparse.ArgumentParser:
     copy.add_argument("host", choices=HOSTS)
     copy.add_argument("into", metavar="DIRECTORY")
     copy.add_argument("path", nargs="+", type=Path)
-    add("power-off", power_off, "shut a host down cleanly").add_argument("host", choices=HOSTS)
+    add("power-off", power_off, "shut down a host cleanly").add_argument("host", choices=HOSTS)
     add("pull-plug", pull_plug, "cut a host's power by killing its QEMU").add_argument("host", choices=HOSTS)
     add("status", status, "show which hosts are on")
     add("down", down, "kill all hosts and delete their disks; keeps the images")

@@ -14,10 +14,11 @@ from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
-from tests.support.lab.paths import MANUAL, ROOT
+from tests.support.lab.paths import ROOT
 from tests.support.lab.rig import FAILOVER_LIMIT, PEER_TIMEOUT, RELAXED_TIMEOUTS, Rig
 
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
+GUIDE = ROOT / "docs/guide/operations.md"
 SMALL_GUEST = Guest("kept", pages=256, rate=50)
 WITH_DEVICES = Guest("whole", pages=256, rate=50, network=True, store=True)
 START_LIMIT = "600"  # s; systemd's default of 90 is too short under emulation
@@ -138,7 +139,7 @@ def test_documented_discard_lets_a_secondary_with_the_only_copy_restart(
     rig.a.ssh("pkill -KILL -f checkpointd")  # the supervisor too
     wait_on(rig.b, f"journalctl -u {SECONDARY} --no-pager | grep -q 'not fenced'")
 
-    section = MANUAL.read_text(encoding="utf-8").partition("### Discarding the standby's copy")[2]
+    section = GUIDE.read_text(encoding="utf-8").partition("### Discarding the standby's copy")[2]
     rig.b.ssh(section.split("```")[1].replace("web", SMALL_GUEST.name).strip())
     wait_on(rig.b, f"! xl list | grep -q {SMALL_GUEST.name}")
     rig.b.ssh(f"systemctl restart {SECONDARY}", timeout=float(START_LIMIT) + 60)  # it no longer refuses to exit

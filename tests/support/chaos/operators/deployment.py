@@ -196,7 +196,7 @@ class Deployment(Closing):
         guest.clients = ClientGroup(name, addresses, self._seed * 100 + guest.number, disk=guest.has_disk)
 
     def move(self, guest: Guest) -> None:
-        """Shut a protected guest down, and cold-start it on the other host as documented. Every acknowledged `save`
+        """Shut down a protected guest, and cold-start it on the other host as documented. Every acknowledged `save`
         must survive.
         """
         (process,) = self.processes(guest)
