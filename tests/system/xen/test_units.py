@@ -139,7 +139,7 @@ def test_documented_discard_lets_a_secondary_with_the_only_copy_restart(
     rig.a.ssh("pkill -KILL -f checkpointd")  # the supervisor too
     wait_on(rig.b, f"journalctl -u {SECONDARY} --no-pager | grep -q 'not fenced'")
 
-    section = GUIDE.read_text(encoding="utf-8").partition("### Discarding the standby's copy")[2]
+    section = GUIDE.read_text(encoding="utf-8").partition("### Discard a replica")[2]
     rig.b.ssh(section.split("```")[1].replace("web", SMALL_GUEST.name).strip())
     wait_on(rig.b, f"! xl list | grep -q {SMALL_GUEST.name}")
     rig.b.ssh(f"systemctl restart {SECONDARY}", timeout=float(START_LIMIT) + 60)  # it no longer refuses to exit

@@ -105,7 +105,7 @@ MAX_BURST = 4  # operations per burst
 # s between two operations of a burst, and fault durations: from within one epoch to beyond the start of a failover.
 PAUSES = (0.0, 0.01, 0.05, 0.2, 0.5, 1.0, 1.5, 2.5)
 DURATIONS = (0.1, 0.4, 0.8, 1.2, 2.0, 4.0)
-WAITS = (2.0, 6.0, 10.0)  # s before recovery starts, so that timeouts such as the engine restart-timeout timeout expire
+WAITS = (2.0, 6.0, 10.0)  # s before recovery starts, so that timeouts such as --engine-restart-timeout expire
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,7 +60,7 @@ class Registers:
     def __init__(self, domid: int) -> None:
         self._xc: Any = ctypes.CDLL(f"libxenctrl.so.{versions.running()}", use_errno=True)
         self._ctrl = ctypes.c_void_p(int(ffi.cast("uintptr_t", open_libs().ctrl)))
-        self._buffer = Buffer(client=-1)
+        self._buffer = Buffer(user=-1)
         self._xc.xc__hypercall_buffer_alloc_pages.restype = ctypes.c_void_p
         memory = self._xc.xc__hypercall_buffer_alloc_pages(self._ctrl, ctypes.byref(self._buffer), PAGES)
         self._domctl = Domctl(domain=domid)
