@@ -172,7 +172,7 @@ def test_failed_first_epoch_unblocks_output(pair: Pair, monkeypatch: pytest.Monk
     _, _, engine = pair.protected()
     assert _failed(engine) == 1
     assert calls[:3] == ["plug", "unplug", "plug"]
-    assert "open" not in calls[3:]
+    assert "unplug" not in calls[3:]
 
 
 def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pair) -> None:

@@ -133,7 +133,7 @@ def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
 
 @pytest.mark.parametrize("accident", ["lost", "restored"])
 @pytest.mark.parametrize("where", ["alpha", "beta", "both"])
-def test_newer_disk_survives_accident_of_state_directory(hosts: Hosts, where: str, accident: str) -> None:
+def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, where: str, accident: str) -> None:
     """The backups are from before the failover: in them alpha is the owner, and beta has an ancestor of its disk."""
     alpha, beta = hosts
     guest, primary, secondary = protected(alpha, beta, timeout="1s")
@@ -201,7 +201,7 @@ def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     assert "NOT verified: whether the secondary has failed over: 127.0.0.1 is up, and no secondary listens" in report
 
 
-def test_standby_does_not_boot_its_replica(hosts: Hosts) -> None:
+def test_secondary_does_not_boot_its_replica(hosts: Hosts) -> None:
     alpha, beta = hosts
     _, primary, _ = protected(alpha, beta)
     elsewhere = "--listen", f"127.0.0.1:{Rig.udp_port()}"

@@ -283,7 +283,7 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
         backup.thaw()
 
 
-def test_freeze_during_first_copy_is_refused(lab: SecondaryLab) -> None:
+def test_freeze_during_initial_sync_is_refused(lab: SecondaryLab) -> None:
     lab.engine(info=GUEST).wait(m.HelloAck)
     with pytest.raises(StateError, match="no consistent replica"):
         Backup(lab)

@@ -129,7 +129,7 @@ def test_half_open_flood_holds_descriptors_only_until_timeout(rig: Rig) -> None:
     assert resident_bytes() - memory < 64 * MIB
 
 
-def test_without_authenticator_all_peers_are_denied(rig: Rig) -> None:
+def test_server_without_authenticator_denies_all_peers(rig: Rig) -> None:
     rig.secondary.server.authenticator.close()
     link = rig.link()
     link.hello(HELLO)

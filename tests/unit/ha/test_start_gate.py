@@ -196,7 +196,7 @@ def hotplug(
     return status, error
 
 
-def test_hook_standby_without_disks_fails_with_the_reason(host: OwnedHost) -> None:
+def test_hook_secondary_without_disks_fails_with_the_reason(host: OwnedHost) -> None:
     host.change(lambda _: Ownership(WEB, 1, Side.PEER, Side.LOCAL))
     status, error = hotplug(host)
     assert status == "error"

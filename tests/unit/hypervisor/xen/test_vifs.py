@@ -217,7 +217,7 @@ def test_bypass_with_unsafe_output_is_listed_while_it_exists(
 
 
 @pytest.mark.parametrize("kind", ["filter", "tcx", "xdp"])
-def test_program_in_front_on_the_tap_is_repaired(
+def test_tap_with_a_foreign_program_ahead_of_the_filter_is_repaired(
     dom0: Dom0, attach: Callable[..., Attached], net: Network, kind: str
 ) -> None:
     plug(dom0, 0, vifname=VIF)

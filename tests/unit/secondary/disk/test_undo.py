@@ -147,7 +147,7 @@ def test_recover_on_a_former_primary_restores_what_the_guest_left(secondary: Sec
     assert secondary.contains(OLD)
 
 
-def test_recover_after_an_incomplete_first_copy_is_refused(secondary: Secondary) -> None:
+def test_recover_after_an_incomplete_initial_sync_is_refused(secondary: Secondary) -> None:
     secondary.begin()
     secondary.send(0, noise(1))
     assert secondary.log.stat().st_size == 0

@@ -383,7 +383,7 @@ def test_stalled_guest_with_live_neighbours_raises_one_alarm_and_no_fence() -> N
     )
 
 
-def test_stalled_guest_with_dead_watcher_and_live_neighbours_is_left_to_the_operator() -> None:
+def test_stalled_guest_with_dead_supervisor_and_live_neighbours_is_left_to_the_operator() -> None:
     secondary = lost()
     assert feed(secondary, others(RESTART)) == [ev.Alarm(FENCE_WITHHELD), ev.ProbePeer(1)]
     assert secondary.can_force

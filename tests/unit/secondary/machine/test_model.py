@@ -477,7 +477,7 @@ class Model(RuleBasedStateMachine):
 
     @invariant()
     def only_copy_until_guest_runs(self) -> None:
-        if hasattr(self, "life"):
+        if hasattr(self, "process"):
             process = self.process
             awaits_fence = (
                 process.machine.state is SecondaryState.FAILED and process.replica is not None and process.unreachable
@@ -487,7 +487,7 @@ class Model(RuleBasedStateMachine):
     @invariant()
     def reset_after_being_superseded(self) -> None:
         """After a higher term was adopted, the earlier fence and start are obsolete."""
-        if hasattr(self, "life") and not self.stored.promoted:
+        if hasattr(self, "process") and not self.stored.promoted:
             self.process.fenced = self.process.fenced and self.process.session_term >= self.stored.term
 
 
