@@ -65,7 +65,7 @@ def package(image: Path, log: Callable[[str], None]) -> Path:
             if (ROOT / name).is_dir():
                 shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=ignore)
             else:
-                (source / name).parent.mkdir(exist_ok=True)
+                (source / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(ROOT / name, source / name)
         pip = ("chroot", root, f"{VENV}/bin/pip")
         run(*pip, "uninstall", "--quiet", "--yes", "checkpointd")  # left by an earlier build, if any
