@@ -71,6 +71,7 @@ RECONNECT_TIMEOUT: Final = 5.0
 READY_TIMEOUT: Final = 10.0
 EXIT_TIMEOUT: Final = 0.1  # s; a server exits as soon as its devices are disconnected, unless it is stopped
 LOCK_TIMEOUT: Final = 30.0  # s; longer than a start can take, and the kernel waits for I/O before it frees a device
+RESTART_GRACE: Final = 3.0  # s; a working supervisor replaces a dead or stopped server in less
 RETRY_INTERVAL: Final = 0.01  # s between two attempts within any of these timeouts
 
 
@@ -118,6 +119,11 @@ class NbdServer:
             return ServerState.ABSENT
         record = self.record()
         return ServerState.STOPPED if record and proc.is_stopped(record.process.pid) else ServerState.RUNNING
+
+    def is_served(self) -> bool:
+        """Return whether a server is running. If the guest has a supervisor, give it time to restart the server."""
+        grace = RESTART_GRACE if self.configured and self.is_superseded() else 0.0
+        return _retry(lambda: self.state() is ServerState.RUNNING, grace)
 
     def mirror_failed(self) -> bool:
         """Return whether a mirror of the guest's disks has had an error, so that the kernel blocks writes."""
@@ -391,11 +397,11 @@ def fork_server(write_log: CData, parent: socket.socket, keep: list[int]) -> int
 
 
 def detach_unserved(run_dir: Path) -> list[str]:
-    """Detach the mirrors of all guests whose NBD server is dead or stopped. Returns a message for each device. Raises
-    HypervisorError.
+    """Detach the mirrors of all guests whose NBD server is dead or stopped, and is not restarted by a supervisor.
+    Returns a message for each device. Raises HypervisorError.
     """
     servers = [NbdServer(run_dir, directory.name) for directory in sorted((run_dir / _ROOT).glob("*"))]
-    unserved = [server for server in servers if server.state() is not ServerState.RUNNING]
+    unserved = (server for server in servers if not server.is_served())
     return [server.describe_detach(device) for server in unserved for device in server.detach()]
 
 

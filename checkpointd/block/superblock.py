@@ -7,14 +7,14 @@ slot has an invalid digest, and the other one is used.
 from __future__ import annotations
 
 import hashlib
-import json
-from base64 import b64decode, b64encode
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeAlias
+
+from checkpointd.util import codec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from pathlib import Path
 
 
@@ -22,6 +22,11 @@ BLOCK: Final = 4096  # bytes; no disk has larger sectors, so block-aligned data 
 SLOTS: Final = 2
 AREAS: Final = SLOTS * BLOCK  # bytes; the offset of the journal's first area, after the slots
 _MAGIC: Final = b"checkpointd volumes 5"  # changes with the format; a slot with another magic is invalid
+
+# Stored in the order of the names, whichever order the guest's configuration has.
+_DiskSizes: TypeAlias = Annotated[
+    Mapping[str, int], codec.EncodedAs(Mapping[str, int], lambda disks: dict(sorted(disks.items())), dict)
+]
 
 
 class EpochId(NamedTuple):
@@ -55,6 +60,7 @@ class UndoEnd(NamedTuple):
     digest: bytes = b""  # chained over all records
 
 
+@codec.serializable
 @dataclass(frozen=True, slots=True)
 class Superblock:
     """The content of one slot."""
@@ -62,7 +68,7 @@ class Superblock:
     number: int
     state: DiskState
     epoch: EpochId  # the last epoch that was complete on the volumes; (0, 0): none
-    disks: Mapping[str, int]  # the size of each, in bytes
+    disks: _DiskSizes  # the size of each, in bytes
     store: str  # identifies this journal: 32 random hex digits, chosen with its first superblock
     samples: bytes = b""  # the volumes' fingerprint (secondary/disk/fingerprint.py)
     time: float = 0.0  # s since 1970; when the guest's disks were last known to equal `epoch`. 0: never
@@ -72,18 +78,7 @@ class Superblock:
 
     def render(self) -> bytes:
         """Return the block to write to a slot. Raises ValueError if there are too many disks."""
-        fields = {
-            "number": self.number,
-            "state": self.state,
-            "epoch": self.epoch,
-            "disks": dict(self.disks),
-            "store": self.store,
-            "samples": b64encode(self.samples).decode(),
-            "time": self.time,
-            "undo": [self.undo, self.undo_end.length, self.undo_end.digest.hex()],
-            "resume": self.resume.hex(),
-        }
-        body = json.dumps(fields, sort_keys=True).encode()
+        body = codec.dumps(self)
         text = b"\n".join((_MAGIC, body, hashlib.sha256(body).hexdigest().encode(), b""))
         if len(text) > BLOCK:
             raise ValueError(f"{len(self.disks)} disks are too many for one guest")
@@ -96,20 +91,7 @@ class Superblock:
         body, _, check = text.partition(b"\n")
         if magic != _MAGIC or check.rstrip(b"\0") != hashlib.sha256(body).hexdigest().encode() + b"\n":
             return None
-        fields: dict[str, Any] = json.loads(body)
-        undo, length, digest = fields["undo"]
-        return cls(
-            fields["number"],
-            DiskState(fields["state"]),
-            EpochId(*fields["epoch"]),
-            fields["disks"],
-            fields["store"],
-            b64decode(fields["samples"]),
-            fields["time"],
-            UndoState(undo),
-            UndoEnd(length, bytes.fromhex(digest)),
-            bytes.fromhex(fields["resume"]),
-        )
+        return codec.loads(cls, body)
 
 
 def journal_of(state_dir: Path, uuid: str) -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
+import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -14,9 +15,11 @@ import pytest
 
 from checkpointd.block import nbd_server
 from checkpointd.block.nbd_device import MARGIN
-from checkpointd.block.nbd_server import RING_BYTES, NbdServer, WriteLogClient, fork_server
+from checkpointd.block.nbd_server import RING_BYTES, NbdServer, WriteLogClient, detach_unserved, fork_server
 from checkpointd.native.library import lib
 from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.util import codec
+from checkpointd.util.domain import HostIdentity
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.disks import records
 from tests.support.fakes.file_domain import KERNEL, UUID
@@ -52,6 +55,11 @@ class HostWithDisks(PrimaryHost):
         self.detach()
         self.attach()
         return self.open_log(**disks)
+
+    def adopt_supervisor(self) -> int:
+        """Return the pid of the newest supervisor, and have close() kill it. For one that no engine has reported."""
+        self.supervisors.append(codec.loads(HostIdentity, (self.nbd.directory / "supervisor.json").read_bytes()).pid)
+        return self.supervisors[-1]
 
     def load(self, disks: dict[str, int] = DISKS, limit: int = sys.maxsize) -> Load:
         def write(disk: int, offset: int, data: bytes) -> None:
@@ -177,6 +185,43 @@ def test_supervisor_and_server_killed_with_engine_running_are_replaced(host: Hos
     finally:
         load.end()
     assert_tracked(client, closed, load)
+
+
+def test_supervisor_that_is_slow_to_die_is_replaced_at_detach(
+    host: HostWithDisks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A failed mirror makes the engine kill its supervisor, and the engine may detach before that has exited."""
+    host.start_engine()
+    with monkeypatch.context() as patch:
+        patch.setattr(subprocess.Popen, "kill", lambda process: process.send_signal(signal.SIGSTOP))
+        host.attach().restart()
+    host.detach()
+    assert host.adopt_supervisor() != host.supervisors[0]
+
+
+def test_engine_failure_with_dead_supervisor_starts_a_new_one(host: HostWithDisks) -> None:
+    """Without a supervisor, the guest would stay suspended, and the secondary would fence this host."""
+    engine = host.engine()
+    host.send(engine, "stop-heartbeats")
+    assert host.reply(engine) == "ok"
+    host.kill(host.supervisors[0])
+    host.send(engine, "fail")
+    until(host.recovered, "recovery of the guest")
+    host.adopt_supervisor()
+
+
+def test_recover_detaches_only_if_no_supervisor_restarts_the_server(
+    host: HostWithDisks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`recover` runs whenever the unit of any guest stops, and must not cause a resync of the others."""
+    monkeypatch.setattr(NbdServer, "detach", lambda _: ["device"])
+    monkeypatch.setattr(nbd_server, "RESTART_GRACE", TIMEOUT)
+    host.start_engine()
+    host.kill(host.wait_nbd_pid())
+    assert detach_unserved(host.run_dir) == []
+    host.detach()
+    host.kill(host.supervisors[0], host.wait_nbd_pid())
+    assert detach_unserved(host.run_dir) == [NbdServer.describe_detach("device")]
 
 
 def test_supervisor_killed_without_engine_does_not_interrupt_writes(host: HostWithDisks) -> None:

@@ -74,6 +74,7 @@ class SupervisorHandle:
         self._on_start = on_start
         self._lock = threading.Lock()  # protects the process and its pipe
         self._process: subprocess.Popen[bytes] | None = None
+        self._killed = False  # by restart(); the process may need a long time to exit
         self._peers: list[PeerEndpoint] = []
         self._final: Invalidate | End | None = None  # the engine's final message, if it is unanswered
         self._stopped = threading.Event()
@@ -92,6 +93,7 @@ class SupervisorHandle:
         with self._lock:
             if self._process is not None and not self._stopped.is_set():
                 self._process.kill()
+                self._killed = True
 
     def set_peer(self, peer: PeerEndpoint) -> None:
         """Pass on the secondary of a new session. If the engine dies, the supervisor also sends in the previous
@@ -131,6 +133,8 @@ class SupervisorHandle:
     def report_failure(self) -> None:
         """Close the pipe without "exit", so that the supervisor reports the engine as lost. Idempotent."""
         self.stop_heartbeats()
+        if self._has_died():  # without a supervisor, the secondary would fence this host
+            self._replace()
         with self._lock:
             self._close_pipe()
 
@@ -170,7 +174,7 @@ class SupervisorHandle:
 
     def _has_died(self) -> bool:
         with self._lock:
-            return self._process is not None and self._process.poll() is not None
+            return self._process is not None and (self._killed or self._process.poll() is not None)
 
     def _replace(self) -> int | None:
         """Start a supervisor in place of a dead one, and return its pid. None: that failed, and the error is logged."""
@@ -182,7 +186,7 @@ class SupervisorHandle:
             return None
         with self._lock:
             self._close_pipe()
-            self._process = process
+            self._process, self._killed = process, False
             for peer in self._peers:
                 self._write(_peer_line(peer))
         return process.pid
