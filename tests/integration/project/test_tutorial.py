@@ -23,7 +23,7 @@ fcntl.ioctl(socket.socket(), 0x8914, struct.pack("16sh22x", b"lo", 1))'
 reach() {{ until $1 2>/dev/null | grep -q "$2"; do sleep 0.1; done; }}
 """
 RUNS = 'reach "checkpointd guest list" "running, not protected"'
-PROTECTED = 'reach "checkpointd status" "primary.*protected"'
+PROTECTED = 'reach "checkpointd status" "primary  *protected"'  # the table row, not "Not protected" in a note
 
 
 def blocks() -> list[list[str]]:

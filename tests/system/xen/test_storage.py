@@ -1,4 +1,4 @@
-"""Storage administration on real Xen hosts (docs/guide/disks.md): a reboot through pygrub, and a disk that grows
+"""Storage administration on real Xen hosts (docs/reference/storage.md): a reboot through pygrub, and a disk that grows
 online.
 """
 
