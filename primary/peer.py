@@ -122,7 +122,7 @@ class SecondaryPeer:
             case messages.HelloAck() as ack:
                 return self._on_hello_ack(ack)
             case messages.Refused() as refusal:
-                return e.Refused(refusal.code, refusal.text, refusal.term)
+                return e.RefusedReceived(refusal.code, refusal.text, refusal.term)
             case messages.Ack(epoch, part):
                 return e.Acked(epoch, part)
             case messages.Missing(epoch, part, ranges):
@@ -130,7 +130,7 @@ class SecondaryPeer:
             case messages.ResyncRequest(reason):
                 return e.ReplicaRejected(reason)
             case messages.Invalidated():
-                return e.Invalidated()
+                return e.InvalidatedReceived()
             case messages.ShutdownRequest():
                 return e.PeerShutdownRequested()
             case messages.HeartbeatAck():
@@ -150,7 +150,7 @@ class SecondaryPeer:
             self._process = message.secondary
             self._watched = self._watch(message.secondary)
         if self._part_bytes > message.epoch_limit_bytes:
-            # Not e.Refused: the secondary has accepted the session, and may have a replica.
+            # Not e.RefusedReceived: the secondary has accepted the session, and may have a replica.
             return e.Unprotectable(problems.receive_buffer_too_small(message.epoch_limit_bytes, self._part_bytes))
         return e.HelloAcked(
             same_process=same,

@@ -14,6 +14,7 @@ from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import EXTENT_PAGES, UnsafeOptions
 from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.lookup import locate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,7 +30,7 @@ TYPES_AT_ONCE = 1024  # pfns in one hypercall, at most
 class Target:
     """The guest to measure."""
 
-    domid: int
+    guest: str  # name, domain ID or UUID
     run_dir: Path
 
 
@@ -41,7 +42,8 @@ class MeasuredGuest:
         # Nothing is replicated, so disks and networks need no support.
         allow = UnsafeOptions(disk=True, output=True, untested=False)
         self.hypervisor = choose_hypervisor("auto", target.run_dir, "primary", allow)
-        self.info = self.hypervisor.find(domid=target.domid)
+        domid, uuid = locate(target.guest, self.hypervisor.domains)
+        self.info = self.hypervisor.find(domid=domid, uuid=uuid)
         self.run_dir = target.run_dir
         self.ended: EndReason | None = None
 

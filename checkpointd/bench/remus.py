@@ -40,7 +40,7 @@ def run(target: Target, size: Size, host: HostInfo) -> Iterator[Measurement]:
             raise BenchError("`xl remus` needs a Xen guest. Run this in the dom0 of a Xen host")
         from checkpointd.bench.xl_remus import DowntimeProbe  # loads Xen's libraries
 
-        stops = DowntimeProbe(target.domid)
+        stops = DowntimeProbe(guest.info.domid)
         with repeating(stops.poll, stops.every):
             ways = {
                 name: partial(_turn, way, guest, stops, epochs)

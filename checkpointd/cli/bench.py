@@ -23,7 +23,7 @@ scenarios (default: domain):
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--domid", type=int, required=True, metavar="N", help="the guest to measure")
+    parser.add_argument("--guest", "--domid", required=True, help="name, domain ID or UUID of the guest to measure")
     runner.add_arguments(parser)
     arguments.add_run_dir(parser)
 
@@ -31,6 +31,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     names = args.scenarios or ["domain"]
     runner.require_known(names, SCENARIOS)
-    target = Target(args.domid, args.run_dir)
+    target = Target(args.guest, args.run_dir)
     runner.run({name: partial(SCENARIOS[name].run, target) for name in names}, args, partial(print, flush=True))
     return 0

@@ -99,10 +99,10 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
         _check_killed(guest, primary)
         secondary.state("active")
         failover = time.monotonic() - killed
-        standby = rig.status("secondary")["domains"][0]
+        replica = rig.status("secondary")["domains"][0]
         output(
             "The heartbeat timed out. The secondary fenced the host and resumed the guest from epoch "
-            f"{standby['committed_epoch']} (term {standby['term']}),\n"
+            f"{replica['committed_epoch']} (term {replica['term']}),\n"
             f"{failover * 1000:.0f} ms after the kill. The guest now runs unprotected."
         )
         time.sleep(AFTERWARDS)  # the clients continue
@@ -114,7 +114,7 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
         lost = [text for old, new in zip(reports, after, strict=True) for text in new.violations[len(old.violations) :]]
         for transport in transports:
             transport.close()
-        return _report(output, last, standby, reports, verdict, lost, seed, interval, info.ram_pages, failover)
+        return _report(output, last, replica, reports, verdict, lost, seed, interval, info.ram_pages, failover)
 
 
 def _boot_from_disk(rig: Rig, info: DomainInfo, memory: str) -> None:
@@ -168,7 +168,7 @@ def _check_killed(*daemons: Daemon) -> None:
 def _report(
     output: Callable[[str], None],
     last: dict[str, Any],
-    standby: dict[str, Any],
+    replica: dict[str, Any],
     reports: list[LoadReport],
     verdict: ProofResult,
     lost: list[str],
@@ -180,17 +180,17 @@ def _report(
     """Print and return the results. `lost`: violations that clients found after the boot from disk."""
     violations = [text for report in reports for text in report.violations]
     answered = sum(report.answered for report in reports)
-    silent = sum(report.unanswered for report in reports)
+    unanswered = sum(report.unanswered for report in reports)
     longest = max(report.longest_wait for report in reports)
     # The status was read up to a row's time before the kill, so more epochs may have been acked since, but not fewer.
-    epochs_fit = last["acked_epoch"] <= standby["committed_epoch"]
+    epochs_fit = last["acked_epoch"] <= replica["committed_epoch"]
     ok = verdict.equal and not violations and not lost and epochs_fit and answered > 0
     output(
         f"\nmemory   all {verdict.pages} pages and the disk after {verdict.step} steps: "
         + ("identical to a replay of the input log" if verdict.equal else verdict.difference)
     )
     output(
-        f"clients  {answered} requests answered, {silent} unanswered; longest wait, including the failover: "
+        f"clients  {answered} requests answered, {unanswered} unanswered; longest wait, including the failover: "
         f"{longest * 1000:.0f} ms;\n         "
         + (
             f"{len(violations)} VIOLATIONS: {violations[0]}"
@@ -207,7 +207,7 @@ def _report(
     if not epochs_fit:
         output(
             f"epochs   epoch {last['acked_epoch']} was acknowledged, and the guest runs from epoch "
-            f"{standby['committed_epoch']}"
+            f"{replica['committed_epoch']}"
         )
     output("\nNothing was lost." if ok else f"\nFAILED. To repeat it and keep the logs: --seed {seed} --keep")
     return DemoResult(
@@ -216,14 +216,14 @@ def _report(
         interval_ns=interval,
         memory_bytes=ram_pages * 4096,
         acked_epoch=last["acked_epoch"],
-        resumed_epoch=standby["committed_epoch"],
+        resumed_epoch=replica["committed_epoch"],
         pause_p50_ns=last["pause_p50_ns"],
         pause_p99_ns=last["pause_p99_ns"],
         sent_bytes=last["sent_bytes"],
         failover_ms=round(failover * 1000),
         longest_wait_ms=round(longest * 1000),
         answered=answered,
-        unanswered=silent,
+        unanswered=unanswered,
         violations=violations + lost,
         proved_step=verdict.step,
         compared_pages=verdict.pages,

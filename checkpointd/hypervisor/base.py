@@ -335,7 +335,7 @@ class Hypervisor(Protocol):
 # -------------------------------------------------------------------- secondary
 
 
-class Replica(Protocol):
+class ReplicaView(Protocol):
     """A guest's memory and registers as of the last committed epoch. Kept by the secondary and read by a Restorer.
 
     Read the attributes under `lock`, or while no epoch can be committed. Pages may be read at any time, but a page that
@@ -380,17 +380,17 @@ class Restorer(Protocol):
         """Set the guest's description and static records, which apply to all epochs until the next call."""
         ...
 
-    def prepare(self, info: DomainInfo, replica: Replica) -> None:
+    def prepare(self, info: DomainInfo, replica: ReplicaView) -> None:
         """Prepare a fast start(), e.g. by building a domain. Called after a commit. Idempotent. Raises
         HypervisorError.
         """
         ...
 
-    def committed(self, replica: Replica) -> None:
+    def committed(self, replica: ReplicaView) -> None:
         """Notify the restorer of a new epoch. Never blocks or fails, because the next commit waits for this call."""
         ...
 
-    def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
         """Start the guest from the replica, in the term of `info`, and describe its new domain. Raises HypervisorError,
         and StateError if the replica is incomplete.
         """

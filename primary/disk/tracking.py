@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from checkpointd.block.tracking.baseline import Baseline
-    from checkpointd.block.tracking.evidence import Sample
+    from checkpointd.block.tracking.evidence import ExtentSample
     from checkpointd.block.tracking.tracker import Tracker
 
 log = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 HORIZON: Final = 2000
 _WRITE: Final = struct.Struct("<IIQ")  # disk, flags and offset of struct ck_write (csrc/write_log.h)
 
-_Eras: TypeAlias = "dict[int, tuple[int, list[Sample]]]"  # by disk: the new era, and samples read during it
+_Eras: TypeAlias = "dict[int, tuple[int, list[ExtentSample]]]"  # by disk: the new era, and samples read during it
 
 
 class ChangeTracking:

@@ -49,7 +49,7 @@ class HelloAcked(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class Refused(PrimaryEvent):
+class RefusedReceived(PrimaryEvent):
     """The secondary has refused the session."""
 
     code: str
@@ -178,7 +178,7 @@ class ReplicaDropped(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class Invalidated(PrimaryEvent):
+class InvalidatedReceived(PrimaryEvent):
     """The secondary will never promote its replica. Reply to SendInvalidate or SendEnd."""
 
 

@@ -188,9 +188,9 @@ class PrimaryMachine:
                 self._on_tick(event)
             case e.HelloAcked():
                 self._on_hello_ack(event)
-            case e.Refused("storage", text):
+            case e.RefusedReceived("storage", text):
                 self._wait_for_storage(text)
-            case e.Refused():
+            case e.RefusedReceived():
                 self._on_refused(event)
             case e.DigestsReceived():
                 # The digests arrive only once, so they are also accepted while the session is interrupted.
@@ -243,7 +243,7 @@ class PrimaryMachine:
                     self._emit(e.Alarm(problems.REPLICA_DROPPED))
                     self._enter(PrimaryState.SYNCING, problems.REPLICA_DROPPED)
                 self.acked_epoch = None
-            case e.Invalidated():
+            case e.InvalidatedReceived():
                 self._on_invalidated()
             case e.PeerShutdownRequested():
                 request = e.SendInvalidate(problems.PEER_SHUTTING_DOWN)
@@ -643,7 +643,7 @@ class PrimaryMachine:
     def _disks_drained(self) -> bool:
         return self._next.phase is CapturePhase.DRAIN and self._next.drained and not self.in_flight
 
-    def _on_refused(self, event: e.Refused) -> None:
+    def _on_refused(self, event: e.RefusedReceived) -> None:
         """Exit. Pause the guest only if the secondary's term is later: otherwise this may be the only running copy."""
         if event.code == "returned" and self._shutdown is None:
             self._exit(ExitStatus(0, problems.LATER_TERM, later_term=event.term + 1))

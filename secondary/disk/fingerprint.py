@@ -42,7 +42,7 @@ _SAMPLE: Final = struct.Struct("<QI")
 PACKED: Final = SAMPLES_PER_DISK * _SAMPLE.size  # bytes that the samples of one disk take
 
 
-class Sample(NamedTuple):
+class SectorSample(NamedTuple):
     """The content of one sector of a disk, as a checksum."""
 
     offset: int  # bytes
@@ -52,7 +52,7 @@ class Sample(NamedTuple):
 class VolumeFingerprint:
     """The samples of all disks of a guest, newest first. A disk without any has only zeros in its head. Immutable."""
 
-    def __init__(self, disks: Mapping[str, Sequence[Sample]]) -> None:
+    def __init__(self, disks: Mapping[str, Sequence[SectorSample]]) -> None:
         """`disks` has all disks of the guest."""
         self._disks = disks
 
@@ -111,7 +111,7 @@ class VolumeFingerprint:
             {disk: [s for s in samples if s.offset < sizes[disk]] for disk, samples in self._disks.items()}
         )
 
-    def newest(self) -> list[tuple[str, Sample]]:
+    def newest(self) -> list[tuple[str, SectorSample]]:
         """Return the most recently written sample of each disk that has one."""
         return [(disk, samples[0]) for disk, samples in self._disks.items() if samples]
 
@@ -132,7 +132,7 @@ class VolumeFingerprint:
         found = {}
         for place, disk in enumerate(sorted(disks)):
             entries = _SAMPLE.iter_unpack(packed[place * PACKED : (place + 1) * PACKED])
-            found[disk] = [Sample(*entry) for entry in entries if any(entry)]
+            found[disk] = [SectorSample(*entry) for entry in entries if any(entry)]
         return cls(found)
 
 
@@ -144,7 +144,7 @@ class Sentinels:
     """
 
     def __init__(self) -> None:
-        self._slots: dict[tuple[str, int], Sample] = {}
+        self._slots: dict[tuple[str, int], SectorSample] = {}
         self._checks = 0
 
     def drop(self, writes: WriteSet) -> None:
@@ -162,40 +162,40 @@ class Sentinels:
         return ""
 
 
-def _untouched(disk: str, samples: Iterable[Sample], writes: WriteSet) -> list[Sample]:
+def _untouched(disk: str, samples: Iterable[SectorSample], writes: WriteSet) -> list[SectorSample]:
     return [sample for sample in samples if not writes.touches(disk, sample.offset, sample.offset + SECTOR)]
 
 
-def _not_blank(samples: Iterable[Sample]) -> list[Sample]:
+def _not_blank(samples: Iterable[SectorSample]) -> list[SectorSample]:
     return [sample for sample in samples if sample.check != _BLANK]
 
 
-def _written(extents: Iterable[Extent]) -> Iterator[Sample]:
+def _written(extents: Iterable[Extent]) -> Iterator[SectorSample]:
     """Yield samples of the written data, each from a different extent."""
     found = (next(_samples_in(extent.data, extent.start), None) for extent in extents if extent.data)
     return islice(filter(None, found), SAMPLES_PER_BATCH)
 
 
-def _samples_in(content: bytes, start: int) -> Iterator[Sample]:
+def _samples_in(content: bytes, start: int) -> Iterator[SectorSample]:
     """Yield a sample of each sector that is not all zeros. `start`: the offset of `content` on the disk."""
     for at in range(0, len(content), SECTOR):
         sector = content[at : at + SECTOR]
         if sector != _ZEROS:
-            yield Sample(start + at, crc32(sector))
+            yield SectorSample(start + at, crc32(sector))
 
 
-def _read(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
+def _read(volume: File, disk: str, writes: WriteSet) -> list[SectorSample]:
     """Return the first and the last sample in the head of a volume that `writes` do not touch."""
     found = _untouched(disk, _samples_in(_head(volume), 0), writes)
     return found[:1] + found[1:][-1:]
 
 
-def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[Sample]:
+def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[SectorSample]:
     """Return samples in the head of a volume that `writes` do not change, or a sample of zeros if there is no other."""
     old = _head(volume)
     new = writes.overlaid(disk, old)
     same = [
-        Sample(at, crc32(sector))
+        SectorSample(at, crc32(sector))
         for at in range(0, len(old), SECTOR)
         if (sector := old[at : at + SECTOR]) == new[at : at + SECTOR]
     ]
@@ -209,7 +209,7 @@ def _head(volume: File) -> bytes:
     return b""
 
 
-def _matches(volume: File, sample: Sample) -> bool:
+def _matches(volume: File, sample: SectorSample) -> bool:
     """Return whether a volume matches a sample. A read error counts as a match, because a failing disk may be the only
     remaining copy of the guest.
     """

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import PROOF_KEPT
-from checkpointd.ha.fencing.base import FenceResult, HostStatus, NoFence
+from checkpointd.ha.fencing.base import FenceResult, HostProbe, NoFence
 from checkpointd.ha.fencing.command import CommandFence, fence_environment
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Side
 from checkpointd.secondary.machine import events as ev
@@ -131,9 +131,9 @@ class Fencer:
     def probe(self, attempt: int, since_ns: int) -> ev.ProbeDone:
         """Check whether the primary's host is up. If that is unknown, an override after `since_ns` counts as "down"."""
         failpoints.point("secondary.before-probe")
-        view = self._fence.probe(PROBE_TIMEOUT) if self._fence else HostStatus(None, None, str(self._no_fence))
+        view = self._fence.probe(PROBE_TIMEOUT) if self._fence else HostProbe(None, None, str(self._no_fence))
         if view.alive is None and self._is_forced(since_ns):
-            view = HostStatus(False, None, self._override_proof)
+            view = HostProbe(False, None, self._override_proof)
         return ev.ProbeDone(attempt, view, self._clock())
 
     def fence(

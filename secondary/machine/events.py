@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from fractions import Fraction
 
-    from checkpointd.ha.fencing.base import FenceResult, HostStatus
+    from checkpointd.ha.fencing.base import FenceResult, HostProbe
     from checkpointd.ha.ownership import Side
     from checkpointd.hypervisor.base import EndReason
     from checkpointd.util.problem import Problem
@@ -177,7 +177,7 @@ class Tick(SecondaryEvent):
 @dataclass(frozen=True, slots=True)
 class ProbeDone(SecondaryEvent):
     attempt: int
-    view: HostStatus
+    view: HostProbe
     now_ns: int
     # The age of the latest message of another guest's engine on that host, as a share of that engine's peer timeout.
     neighbour_age: Fraction | None = None

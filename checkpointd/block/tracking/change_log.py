@@ -28,7 +28,7 @@ from checkpointd.block.tracking import baseline as bitmaps
 from checkpointd.block.tracking import era_map, evidence
 from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.block.tracking.era_map import EraMapFormat
-from checkpointd.block.tracking.evidence import SAMPLE_BYTES, Sample, Stamp
+from checkpointd.block.tracking.evidence import SAMPLE_BYTES, ExtentSample, Stamp
 from checkpointd.block.volume import identity
 from checkpointd.util import atomic, codec
 from checkpointd.util.proc import machine_boot
@@ -61,8 +61,8 @@ class ChangeRecord:
     map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
     map_format: EraMapFormat = EraMapFormat.FLAT
     era: int = 1  # the first era of the map that counts as dirty
-    samples: tuple[Sample, ...] = ()  # newest first; each is valid while its region is clean
-    fingerprint: tuple[Sample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
+    samples: tuple[ExtentSample, ...] = ()  # newest first; each is valid while its region is clean
+    fingerprint: tuple[ExtentSample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
 
 
 def modified_offline(host_dir: Path, uuid: str, disk: str, volume: Path) -> bool:
@@ -161,7 +161,7 @@ class ChangeLog:
 
         self._update(era_file, extended)
 
-    def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: Sequence[Sample]) -> None:
+    def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: Sequence[ExtentSample]) -> None:
         """Replace the sync points, and clear all regions that were not written in `era` or later.
 
         Each earlier write must be on the volume's stable storage, and in the first of these epochs. `size`: of the
@@ -170,7 +170,7 @@ class ChangeLog:
         dirty, kept = _clean(size), tuple(samples)
         self._update(era_file, lambda record: replace(record, points=(points,), dirty=dirty, era=era, samples=kept))
 
-    def take_samples(self, offsets: Iterable[int]) -> list[Sample]:
+    def take_samples(self, offsets: Iterable[int]) -> list[ExtentSample]:
         """Flush the volume, and sample it at these offsets (bytes, newest first) and at those of the record."""
         with self._ignoring_damage():
             if record := self.load():
@@ -323,12 +323,12 @@ def _merged(record: ChangeRecord, eras: Sequence[int]) -> bytes:
     return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
 
 
-def _clean_samples(record: ChangeRecord, dirty: bytes) -> tuple[Sample, ...]:
+def _clean_samples(record: ChangeRecord, dirty: bytes) -> tuple[ExtentSample, ...]:
     """Return the samples of a record that are still valid, because their regions are clean in this bitmap."""
     return tuple(each for each in record.samples if dirty[each.offset // REGION_BYTES :][:1] == b"\0")
 
 
-def _sample(volume: Path, offsets: Iterable[int]) -> list[Sample]:
+def _sample(volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
     """Sample a volume at the first of these offsets in each region."""
     by_region: dict[int, int] = {}
     for offset in offsets:

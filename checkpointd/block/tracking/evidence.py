@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
 
 
-class Sample(NamedTuple):
+class ExtentSample(NamedTuple):
     """The checksum of one extent of a volume."""
 
     offset: int  # bytes, a multiple of SAMPLE_BYTES
@@ -34,7 +34,7 @@ class Stamp(NamedTuple):
     counter: int  # a file's ctime in ns, or the sectors written to a block device since the boot
 
 
-def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[Sample]:
+def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
     """Read extents (offset and length, in bytes) of a volume, and return their checksums. An extent is cut at the end
     of the volume. Raises OSError.
     """
@@ -50,13 +50,13 @@ def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[Sample]:
             with mmap.mmap(-1, -(-length // SAMPLE_BYTES) * SAMPLE_BYTES) as buffer:
                 content = buffer[: min(length, os.preadv(fd, [buffer], offset))]
             if content:
-                samples.append(Sample(offset, len(content), zlib.crc32(content)))
+                samples.append(ExtentSample(offset, len(content), zlib.crc32(content)))
     finally:
         os.close(fd)
     return samples
 
 
-def matches(volume: Path, samples: Iterable[Sample]) -> bool:
+def matches(volume: Path, samples: Iterable[ExtentSample]) -> bool:
     """Return whether a volume still has these samples. Raises OSError."""
     expected = [*samples]
     return sample(volume, (each[:2] for each in expected)) == expected

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class HostStatus:
+class HostProbe:
     """The result of Fence.probe(): the state of the host that runs the peer's guest."""
 
     alive: bool | None  # None: it cannot be determined from here
@@ -43,7 +43,7 @@ class Fence(Protocol):
         """
         return None
 
-    def probe(self, timeout: float) -> HostStatus:
+    def probe(self, timeout: float) -> HostProbe:
         """Determine within `timeout` seconds whether the old guest's host is alive. Changes nothing there."""
         ...
 
@@ -57,8 +57,8 @@ class Fence(Protocol):
 class NoFence(Fence):
     """The fence for --unsafe-no-fencing. It stops nothing and reports success, so the guest may run twice."""
 
-    def probe(self, timeout: float) -> HostStatus:
-        return HostStatus(None, None, "not probed: --unsafe-no-fencing")
+    def probe(self, timeout: float) -> HostProbe:
+        return HostProbe(None, None, "not probed: --unsafe-no-fencing")
 
     def fence(self, timeout: float) -> FenceResult:
         return FenceResult(True, "NOT FENCED: --unsafe-no-fencing; the old guest may still run")

@@ -25,7 +25,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -171,8 +171,8 @@ class CommandFence:
     def check(self) -> Problem | None:
         return self._check.run() if self._check else None
 
-    def probe(self, timeout: float) -> HostStatus:
-        return HostStatus(None, None, f"{self._address} is unresponsive, and cannot be probed")
+    def probe(self, timeout: float) -> HostProbe:
+        return HostProbe(None, None, f"{self._address} is unresponsive, and cannot be probed")
 
     def fence(self, timeout: float) -> FenceResult:
         if self._check is None:

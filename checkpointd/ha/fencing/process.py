@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.util.proc import HostIdentity, ProcessWatch
 
 
@@ -15,9 +15,9 @@ class ProcessFence(ProcessWatch, Fence):
         super().__init__(identity)
         self._name = f"process {identity.pid}"
 
-    def probe(self, timeout: float) -> HostStatus:
+    def probe(self, timeout: float) -> HostProbe:
         gone = self.gone(0)
-        return HostStatus(None if gone is None else not gone, None, self._name)
+        return HostProbe(None if gone is None else not gone, None, self._name)
 
     def fence(self, timeout: float) -> FenceResult:
         match self.gone(timeout):

@@ -10,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import is_listening
@@ -41,23 +41,23 @@ class EmbeddedFence(Fence):
         # The number of this session's engine; None: unknown.
         self._engine = int(reply["engine"]) if isinstance(reply, dict) else None
 
-    def probe(self, timeout: float) -> HostStatus:
+    def probe(self, timeout: float) -> HostProbe:
         if not self._here:
-            return HostStatus(None, None, "the host is on another machine, or belongs to an earlier boot")
+            return HostProbe(None, None, "the host is on another machine, or belongs to an earlier boot")
         if self._gone(0):
-            return HostStatus(False, False, f"the host (pid {self._host.pid}) has exited")
+            return HostProbe(False, False, f"the host (pid {self._host.pid}) has exited")
         reply = self._request("info", timeout)
         if isinstance(reply, Problem):
             # A missing socket proves nothing if it was never reachable, for example from another mount namespace.
             reached = self._engine is not None
             if reached and (reply.code == SOCKET_REUSED or not is_listening(Path(self._host.control))):
-                return HostStatus(True, False, "the host is running, and its guest has rebooted", another_engine=True)
-            return HostStatus(True, None, f"the host (pid {self._host.pid}) is running. {reply}")
+                return HostProbe(True, False, "the host is running, and its guest has rebooted", another_engine=True)
+            return HostProbe(True, None, f"the host (pid {self._host.pid}) is running. {reply}")
         engine = int(reply["engine"])
         another = engine != 0 and self._engine not in (None, engine)
         which = "another" if another else "an" if engine else "no"
         detail = f"the host is running, {which} engine is attached, step {reply['step']}"
-        return HostStatus(True, engine != 0, detail, another_engine=another)
+        return HostProbe(True, engine != 0, detail, another_engine=another)
 
     def fence(self, timeout: float) -> FenceResult:
         host = self._host

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import DomainInfo, EndReason, Replica
+    from checkpointd.hypervisor.base import DomainInfo, EndReason, ReplicaView
 
 
 class EmbeddedRestorer:
@@ -42,16 +42,16 @@ class EmbeddedRestorer:
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         """Do nothing: start() also receives the description."""
 
-    def prepare(self, info: DomainInfo, replica: Replica) -> None:
+    def prepare(self, info: DomainInfo, replica: ReplicaView) -> None:
         if self._incoming is not None and not self._incoming.is_waiting:
             self.discard()
         if self._incoming is None:
             self._incoming = self._hypervisor.prepare(info, replica.fd, self._state_dir)
 
-    def committed(self, replica: Replica) -> None:
+    def committed(self, replica: ReplicaView) -> None:
         """Do nothing, because the guest will run on the image itself."""
 
-    def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
         if not replica.is_complete:
             raise StateError("Cannot start the guest: the replica is not a complete epoch.")
         self.prepare(info, replica)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
@@ -130,10 +130,10 @@ def test_stop_just_after_host_loss_completes_failover(
     """SIGTERM arrives before the peer timeout, or during the probe."""
     probing, proceed = threading.Event(), threading.Event()
 
-    def slowly(timeout: float) -> HostStatus:
+    def slowly(timeout: float) -> HostProbe:
         probing.set()
         assert proceed.wait(LIMIT_S)
-        return HostStatus(False, False, "the host has exited")
+        return HostProbe(False, False, "the host has exited")
 
     monkeypatch.setattr(lab.secondary.fence, "probe", slowly)
     lab.engine().protect().close()
@@ -151,7 +151,7 @@ def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pyte
     """A busy disk delays the failover record, and meanwhile a new engine starts. `watched`: the fence follows the
     report of a supervisor, which stays reachable.
     """
-    lab.secondary.fence.view = HostStatus(True, False, "the host lives, no engine is attached")
+    lab.secondary.fence.view = HostProbe(True, False, "the host lives, no engine is attached")
     noting, proceed = threading.Event(), threading.Event()
     begin = FailoverLog.begin
 
@@ -326,7 +326,7 @@ def answered(supervisor: SupervisorLink, message: m.FromPrimary, kind: type[m.Me
 
 def lost_engine(lab: SecondaryLab) -> SupervisorLink:
     """Protect a guest, kill its engine, and return the link of its supervisor."""
-    lab.secondary.fence.view = HostStatus(None, None, "it cannot be probed")
+    lab.secondary.fence.view = HostProbe(None, None, "it cannot be probed")
     lab.engine().protect().close()
     return lab.supervisor()
 
@@ -340,7 +340,7 @@ def keep_reporting(supervisor: SupervisorLink, seconds: float) -> None:
 def test_unreachable_engine_with_live_neighbour_does_not_get_host_fenced(lab: SecondaryLab) -> None:
     """The engine hangs, or its connection is dead. A fence command cannot distinguish the two."""
     lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=4 * PEER_TIMEOUT_NS)
-    lab.secondary.fence.view = HostStatus(None, None, "it cannot be probed")
+    lab.secondary.fence.view = HostProbe(None, None, "it cannot be probed")
     other, engine = lab.engine(session=8, info=OTHER), lab.engine()
     other.protect()
     engine.protect()

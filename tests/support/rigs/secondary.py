@@ -17,7 +17,7 @@ import zmq
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
-from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
@@ -65,7 +65,7 @@ class FakeFence:
     """A fence with scripted results."""
 
     def __init__(self) -> None:
-        self.view = HostStatus(False, False, "the host has exited")
+        self.view = HostProbe(False, False, "the host has exited")
         self.result = FenceResult(True, "it has exited")
         self.calls: list[str] = []
         self.problem = ""  # the result of precheck()
@@ -76,7 +76,7 @@ class FakeFence:
     def check(self) -> Problem | None:
         return None
 
-    def probe(self, timeout: float) -> HostStatus:
+    def probe(self, timeout: float) -> HostProbe:
         self.calls.append("probe")
         return self.view
 

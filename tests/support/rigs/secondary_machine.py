@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -14,9 +14,9 @@ SECOND = 1_000_000_000
 RESTART = 10 * SECOND
 FENCE_TIMEOUT = 5 * SECOND
 POLICY = FailoverPolicy(RESTART, FENCE_TIMEOUT)
-DEAD = HostStatus(False, False, "the host has exited")
-ENGINE_GONE = HostStatus(True, False, "no engine is attached")
-STUCK = HostStatus(True, True, "an engine is attached")
+DEAD = HostProbe(False, False, "the host has exited")
+ENGINE_GONE = HostProbe(True, False, "no engine is attached")
+STUCK = HostProbe(True, True, "an engine is attached")
 FENCED = FenceResult(True, "it has exited")
 NOT_FENCED = FenceResult(False, "it does not answer")
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
@@ -79,8 +79,8 @@ class CountingFence(Fence):
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def probe(self, timeout: float) -> HostStatus:
-        return HostStatus(None, None, "not probed")
+    def probe(self, timeout: float) -> HostProbe:
+        return HostProbe(None, None, "not probed")
 
     def fence(self, timeout: float) -> FenceResult:
         with (self._folder / "fenced").open("a") as file:

@@ -112,9 +112,9 @@ def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_bench_of_a_running_guest_leaves_its_output_unblocked(capsys: pytest.CaptureFixture[str]) -> None:
-    """The guest is named by its --domid. On Xen, with `remus`: tests/system/xen/test_bench.py."""
+    """The guest is selected by its name. On Xen, with `remus`: tests/system/xen/test_bench.py."""
     with BenchGuest("kv", "16MiB") as guest:
-        words = ["--domid", str(DOMID), "--run-dir", str(guest.rig.run_dir)]
+        words = ["--guest", f"guest-{DOMID}", "--run-dir", str(guest.rig.run_dir)]
         assert main(["bench", "--smallest", "--json", *words]) == 0
         check_results("domain", capsys.readouterr().out)
         assert main(["bench", "remus", *words]) == 1

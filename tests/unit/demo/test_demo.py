@@ -21,7 +21,7 @@ def reported(**changes: Any) -> tuple[scenario.DemoResult, str]:
     lines: list[str] = []
     facts: dict[str, Any] = {
         "last": LAST,
-        "standby": {"committed_epoch": 78},
+        "replica": {"committed_epoch": 78},
         "reports": [REPORT],
         "verdict": ProofResult(5000, 16384, ""),
         "lost": [],
@@ -46,7 +46,7 @@ def test_report_without_violations_is_ok() -> None:
         ({"verdict": ProofResult(5000, 16384, "page 7 differs")}, "page 7 differs"),
         ({"lost": ["what was saved vanished"]}, "what was saved vanished"),
         ({"reports": [LoadReport(9, 0, 0, 1.0, ("a write vanished",))]}, "a write vanished"),
-        ({"standby": {"committed_epoch": 76}}, "epoch 77 was acknowledged, and the guest runs from epoch 76"),
+        ({"replica": {"committed_epoch": 76}}, "epoch 77 was acknowledged, and the guest runs from epoch 76"),
         ({"reports": [LoadReport(0, 12, 0, 0.0, ())]}, "no client received a response"),
     ],
 )

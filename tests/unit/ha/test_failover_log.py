@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostStatus
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo
@@ -31,8 +31,8 @@ class RecordingFence(Fence):
         self.failovers = failovers
         self.seen: list[FailoverRecord | None] = []
 
-    def probe(self, timeout: float) -> HostStatus:
-        return HostStatus(None, None, "")
+    def probe(self, timeout: float) -> HostProbe:
+        return HostProbe(None, None, "")
 
     def fence(self, timeout: float) -> FenceResult:
         self.seen.append(self.failovers.load(UUID))

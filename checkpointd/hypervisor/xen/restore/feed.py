@@ -24,7 +24,7 @@ from checkpointd.util.errors import CheckpointdError, HypervisorError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from checkpointd.hypervisor.base import DomainInfo, Replica
+    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
     from checkpointd.hypervisor.xen.restore.orphans import UuidReservation
     from checkpointd.stream.records import BytesLike
 
@@ -49,7 +49,7 @@ class Feed:
         reservation: UuidReservation,
         info: DomainInfo,
         static_records: bytes,
-        replica: Replica,
+        replica: ReplicaView,
         limits: XlTimeouts,
         allowed: Sequence[str] = (),
     ) -> None:

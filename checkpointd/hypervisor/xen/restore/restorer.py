@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import DomainInfo, Replica
+    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
     from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 
 log = logging.getLogger(__name__)
@@ -115,10 +115,10 @@ class XlRestorer:
             self._failed_feeds = 0  # xl may accept the new description although it rejected the previous one
         self._info, self._static = info, static_records
 
-    def prepare(self, info: DomainInfo, replica: Replica) -> None:
+    def prepare(self, info: DomainInfo, replica: ReplicaView) -> None:
         self.committed(replica)
 
-    def committed(self, replica: Replica) -> None:
+    def committed(self, replica: ReplicaView) -> None:
         """Wake the feed thread, or start one if RESTART has passed since the last failure. Never raises: the epoch is
         committed regardless of xl.
         """
@@ -133,7 +133,7 @@ class XlRestorer:
             except (OSError, RuntimeError) as error:  # out of descriptors or threads
                 self._alarm(_no_warm_domain(error))
 
-    def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
         """Start the guest: finish the warm domain, or build one from the image if that fails. Takes max_start_time() at
         most.
         """
@@ -216,7 +216,7 @@ class XlRestorer:
             self._failover_log.advance(self._info.uuid, FailoverPhase.FEEDING, domid=None)
         self.discard()
 
-    def _start_feed(self, replica: Replica) -> Feed:
+    def _start_feed(self, replica: ReplicaView) -> Feed:
         assert self._info is not None, "set_guest() was called"
         uuid = self._info.uuid
         self.alarm = None

@@ -138,7 +138,7 @@ def test_last_writes_time_out() -> None:
     machine.handle(e.Staged(step.arena, 0, writes=1 << 20), 50 * MS)
     steps = machine.handle(e.GuestEnded(EndReason.REBOOT), 50 * MS + LAST_WRITES_NS)
     assert e.SendEnd(EndReason.REBOOT, disks=False) in steps
-    (end,) = [s for s in machine.handle(e.Invalidated(), 50 * MS + LAST_WRITES_NS) if isinstance(s, e.Exit)]
+    (end,) = [s for s in machine.handle(e.InvalidatedReceived(), 50 * MS + LAST_WRITES_NS) if isinstance(s, e.Exit)]
     assert "Start the guest on this host" in str(end.status.reason)
 
 
@@ -165,7 +165,7 @@ def test_guest_end_during_resync_skips_last_writes() -> None:
 
 def test_refusal_for_storage_opens_output_and_retries_with_backoff() -> None:
     machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0, buffering=True, replicated=True)
-    refusal = e.Refused("storage", "/dev/vg/web is too small", 1)
+    refusal = e.RefusedReceived("storage", "/dev/vg/web is too small", 1)
     assert e.UnplugOutput in kinds(machine.handle(refusal, 0))
     assert machine.state is p.PrimaryState.CONNECTING
     assert refusal.text in str(machine.reason)

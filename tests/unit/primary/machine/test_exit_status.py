@@ -42,4 +42,4 @@ def test_next_engine_starts_unprotected_only_in_later_term_without_replica() -> 
 def test_stop_for_resize_reaches_exit_status() -> None:
     machine = protected()
     machine.handle(e.StopRequested(resize=True), 0)
-    assert machine.handle(e.Invalidated(), 1)[-1] == e.Exit(ExitStatus(0, STOPPED, resize=True))
+    assert machine.handle(e.InvalidatedReceived(), 1)[-1] == e.Exit(ExitStatus(0, STOPPED, resize=True))

@@ -87,7 +87,7 @@ def test_unprotectable_guest_invalidates_replica_then_exits() -> None:
         isinstance(step, e.Alarm | e.SendInvalidate | e.UnplugOutput)
         for step in machine.handle(e.Unprotectable(NEW_VIF), 1)
     )
-    steps = machine.handle(e.Invalidated(), 2)
+    steps = machine.handle(e.InvalidatedReceived(), 2)
     assert kinds(steps) == [e.UnplugOutput, e.Exit]
     assert isinstance(steps[1], e.Exit)
     assert steps[1].status.exit_code == ProtectionLostError.exit_code
@@ -98,7 +98,7 @@ def test_output_closed_by_failed_checkpoint_is_unplugged_at_exit() -> None:
     machine.handle(e.StageFailed("output", output_closed=True), 0)
     assert machine.output.buffering
     machine.handle(e.Unprotectable(NEW_VIF), 1)
-    assert kinds(machine.handle(e.Invalidated(), 2)) == [e.UnplugOutput, e.Exit]
+    assert kinds(machine.handle(e.InvalidatedReceived(), 2)) == [e.UnplugOutput, e.Exit]
 
 
 def test_failed_audit_starts_new_session_and_full_sync() -> None:
@@ -140,7 +140,7 @@ def test_secondary_shutdown_invalidates_replica_and_unplugs_output() -> None:
     assert machine.output.buffering, "until the replica is invalidated"
     assert machine.handle(e.HelloAcked(same_process=True, has_image=True), 110 * MS) == []
     assert kinds(machine.handle(e.PeerShutdownRequested(), 120 * MS)) == [e.SendInvalidate], "the first may be lost"
-    assert kinds(machine.handle(e.Invalidated(), 130 * MS)) == [e.UnplugOutput, e.DiscardInFlight, e.NewSession]
+    assert kinds(machine.handle(e.InvalidatedReceived(), 130 * MS)) == [e.UnplugOutput, e.DiscardInFlight, e.NewSession]
     assert machine.state is p.PrimaryState.CONNECTING
     (finish,) = machine.handle(e.StopRequested(), 140 * MS)
     assert isinstance(finish, e.Exit)
@@ -246,7 +246,7 @@ def test_exit_before_session_invalidates_previous_engines_replica(event: e.Prima
     request = e.SendInvalidate if isinstance(event, e.StopRequested) else e.SendEnd
     assert request in kinds(machine.handle(event, 0))
     assert machine.output.replicated
-    assert e.Exit in kinds(machine.handle(e.Invalidated(), 0))
+    assert e.Exit in kinds(machine.handle(e.InvalidatedReceived(), 0))
     assert not machine.output.replicated
     assert kinds(p.PrimaryMachine(BASE, 10_001, 0).handle(event, 0)) == [e.Exit]
 
@@ -526,7 +526,7 @@ def test_abort_waits_for_invalidation() -> None:
             break
     assert e.SendInvalidate in kinds(steps)
     assert e.UnplugOutput not in kinds(steps)
-    steps = machine.handle(e.Invalidated(), 1)
+    steps = machine.handle(e.InvalidatedReceived(), 1)
     assert kinds(steps) == [e.UnplugOutput, e.Exit]
     assert isinstance(steps[1], e.Exit)
     assert steps[1].status.exit_code == ProtectionLostError.exit_code
@@ -537,7 +537,7 @@ def test_restarted_secondary_confirms_pending_invalidation() -> None:
     machine.handle(e.StopRequested(), 10 * MS)
     steps = machine.handle(e.HelloAcked(same_process=False, has_image=False, has_replica=False), 20 * MS)
     assert kinds(steps) == [e.SendInvalidate]
-    assert kinds(machine.handle(e.Invalidated(), 30 * MS)) == [e.UnplugOutput, e.Exit]
+    assert kinds(machine.handle(e.InvalidatedReceived(), 30 * MS)) == [e.UnplugOutput, e.Exit]
 
 
 def test_unconfirmed_invalidation_leaves_output_blocked() -> None:
@@ -556,7 +556,7 @@ def test_guest_end_is_sent_to_secondary(reason: EndReason) -> None:
     """Its last packets are then released. After `xl save -c`, the guest continues on this host."""
     machine = protected()
     assert e.SendEnd(reason) in machine.handle(e.GuestEnded(reason), 0)
-    steps = machine.handle(e.Invalidated(), 0)
+    steps = machine.handle(e.InvalidatedReceived(), 0)
     assert kinds(steps) == [e.UnplugOutput, e.Exit]
 
 
@@ -567,7 +567,7 @@ def test_host_loss_exits_without_message() -> None:
 
 
 def test_refusal_from_later_term_pauses_guest() -> None:
-    steps = protected().handle(e.Refused("active", "term 2 runs it", 2), 0)
+    steps = protected().handle(e.RefusedReceived("active", "term 2 runs it", 2), 0)
     assert kinds(steps) == [e.PauseGuest, e.Exit]
     assert isinstance(steps[1], e.Exit)
     assert steps[1].status.exit_code == RefusedError.exit_code
@@ -578,7 +578,7 @@ def test_refusal_from_later_term_pauses_guest() -> None:
 def test_refusal_from_same_or_earlier_term_leaves_guest_running(code: str, known: int) -> None:
     """The guest may have been promoted here in that term, and so be the only running copy."""
     machine = p.PrimaryMachine(BASE, 1, 0, term=2)
-    (finish,) = machine.handle(e.Refused(code, "it was taken over", known), 0)
+    (finish,) = machine.handle(e.RefusedReceived(code, "it was taken over", known), 0)
     assert isinstance(finish, e.Exit)
     assert finish.status.exit_code == RefusedError.exit_code
     assert "keeps running here" in str(finish.status.reason)
@@ -586,7 +586,7 @@ def test_refusal_from_same_or_earlier_term_leaves_guest_running(code: str, known
 
 def test_returned_guest_is_protected_in_later_term() -> None:
     machine = p.PrimaryMachine(BASE, 1, 0)
-    (finish,) = machine.handle(e.Refused("returned", "it is yours", 2), 0)
+    (finish,) = machine.handle(e.RefusedReceived("returned", "it is yours", 2), 0)
     assert isinstance(finish, e.Exit)
     assert (finish.status.exit_code, finish.status.later_term) == (0, 3)
     assert machine.state is p.PrimaryState.STOPPED

@@ -458,7 +458,7 @@ class Driver(RuleBasedStateMachine):
     @rule(ends=st.booleans())
     def secondary_invalidates(self, ends: bool) -> None:
         self.secondary = SecondaryModel(invalidated=True)
-        self.feed(e.Invalidated())
+        self.feed(e.InvalidatedReceived())
         if self.machine.state is p.PrimaryState.CONNECTING:
             if ends:  # the secondary was shutting down
                 self.secondary_dies()

@@ -29,7 +29,7 @@ def tick_waiting(machine: p.PrimaryMachine, now: int, waiting_ns: int = LIMIT + 
 
 def restart_session(machine: p.PrimaryMachine, now: int) -> list[e.Instruction]:
     """Let the secondary invalidate its replica, and accept the next session."""
-    assert kinds(machine.handle(e.Invalidated(), now)) == [e.UnplugOutput, e.DiscardInFlight, e.NewSession]
+    assert kinds(machine.handle(e.InvalidatedReceived(), now)) == [e.UnplugOutput, e.DiscardInFlight, e.NewSession]
     return machine.handle(e.HelloAcked(same_process=True, has_image=False, has_replica=False), now)
 
 
@@ -174,7 +174,9 @@ def test_network_disk_is_confirmed_by_second_symptom(between: int, confirmed: bo
     assert (e.SendInvalidate in kinds(steps)) == confirmed
     if confirmed:
         (finish,) = [
-            step for step in machine.handle(e.Invalidated(), second + 2 * PROMPT_SUSPEND_NS) if isinstance(step, e.Exit)
+            step
+            for step in machine.handle(e.InvalidatedReceived(), second + 2 * PROMPT_SUSPEND_NS)
+            if isinstance(step, e.Exit)
         ]
         assert finish.status.exit_code == UnsupportedGuestError.exit_code, "systemd does not start another engine"
         assert "dom0" in str(finish.status.reason)

@@ -6,7 +6,7 @@ from fractions import Fraction
 
 import pytest
 
-from checkpointd.ha.fencing.base import HostStatus
+from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.ha.ownership import Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
@@ -28,7 +28,7 @@ from tests.support.rigs.secondary_machine import (
     timeout,
 )
 
-UNSEEN = HostStatus(None, None, "it cannot be probed")
+UNSEEN = HostProbe(None, None, "it cannot be probed")
 LOST_ACK = ev.SendEngineLostAck()
 
 
@@ -264,7 +264,7 @@ def test_probe_result_after_restart_timeout_does_not_make_replica_stale() -> Non
     feed(secondary, final(2), report())
     assert feed(secondary, timeout(RESTART - 1)) == [ev.ProbePeer(1)]
     assert feed(secondary, timeout(RESTART)) == []
-    gone = HostStatus(True, False, "no engine is attached")
+    gone = HostProbe(True, False, "no engine is attached")
     assert feed(secondary, ev.ProbeDone(1, gone, 3 * RESTART)) == []
     assert feed(secondary, committed(2)) == [ev.SendCommitted(2, 1000, 16), ev.FencePeer(2)]
 
@@ -349,11 +349,11 @@ def ahead_ns(fence: ev.FencePeer | ev.RequireOverride) -> int:
 def test_unreachable_engine_with_live_neighbours_is_not_fenced() -> None:
     """The guest's engine and its supervisor were killed, and no new engine starts."""
     secondary = in_standby()
-    feed(secondary, timeout(SECOND), ev.ProbeDone(1, HostStatus(True, False, "neighbours are reachable"), SECOND))
+    feed(secondary, timeout(SECOND), ev.ProbeDone(1, HostProbe(True, False, "neighbours are reachable"), SECOND))
     late = 5 * RESTART
     for now in range(SECOND, late, SECOND):
         feed(secondary, others(now))
-        feed(secondary, ev.ProbeDone(secondary.failover.attempt, HostStatus(True, False, "so"), now))
+        feed(secondary, ev.ProbeDone(secondary.failover.attempt, HostProbe(True, False, "so"), now))
         assert state(secondary) is SecondaryState.ENGINE_LOST
     assert ahead_ns(host_dies(secondary, late)) > RESTART, "it may have kept running"
 
@@ -369,7 +369,7 @@ def test_failed_fence_with_live_neighbours_is_not_retried() -> None:
     assert state(secondary) is SecondaryState.ENGINE_LOST
     feed(secondary, ev.EndReceived(1, EndReason.DESTROYED))
     assert secondary.committed == 1
-    feed(secondary, ev.ProbeDone(secondary.failover.attempt, HostStatus(True, False, "so"), late))
+    feed(secondary, ev.ProbeDone(secondary.failover.attempt, HostProbe(True, False, "so"), late))
     assert ahead_ns(host_dies(secondary, late + SECOND)) == late, "since the last contact"
 
 
@@ -399,7 +399,7 @@ def test_failed_fence_for_stalled_guest_is_not_retried_with_live_neighbours() ->
 
 def test_stale_replica_returned_engine_next_commit_makes_it_current() -> None:
     secondary = in_standby()
-    feed(secondary, timeout(SECOND), ev.ProbeDone(1, HostStatus(True, False, "neighbours are reachable"), SECOND))
+    feed(secondary, timeout(SECOND), ev.ProbeDone(1, HostProbe(True, False, "neighbours are reachable"), SECOND))
     late = 5 * RESTART
     feed(secondary, others(late), ev.MessageReceived(1))
     assert state(secondary) is SecondaryState.STANDBY
@@ -413,7 +413,7 @@ def test_stale_replica_returned_engine_next_commit_makes_it_current() -> None:
 
 def test_probe_finds_other_engine_is_not_fenced() -> None:
     """A new engine has attached. Its HELLO may be in flight, or it may replicate to another secondary."""
-    another = HostStatus(True, True, "another engine is attached", another_engine=True)
+    another = HostProbe(True, True, "another engine is attached", another_engine=True)
     secondary = in_standby()
     feed(secondary, timeout(SECOND), ev.ProbeDone(1, another, SECOND))
     late = 5 * RESTART

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
@@ -58,8 +58,8 @@ def test_failover_after_timeout_runs_each_step_in_order() -> None:
     assert state(secondary) is SecondaryState.ACTIVE
 
 
-@pytest.mark.parametrize("view", [DEAD, STUCK, HostStatus(None, None, ""), HostStatus(True, None, "")])
-def test_probe_any_other_result_fences(view: HostStatus) -> None:
+@pytest.mark.parametrize("view", [DEAD, STUCK, HostProbe(None, None, ""), HostProbe(True, None, "")])
+def test_probe_any_other_result_fences(view: HostProbe) -> None:
     secondary = in_standby()
     feed(secondary, timeout())
     assert feed(secondary, ev.ProbeDone(1, view, 0)) == [ev.FencePeer(2)]

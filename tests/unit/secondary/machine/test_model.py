@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from checkpointd.ha.fencing.base import FenceResult, HostStatus
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
@@ -328,7 +328,7 @@ class Model(RuleBasedStateMachine):
                 another = another and view == (True, True)
                 if another and process.unreachable and attempt == process.probe:
                     process.ran_until = process.lost_since = self.now
-                self.feed(ev.ProbeDone(attempt, HostStatus(*view, "seen", another_engine=another), self.now))
+                self.feed(ev.ProbeDone(attempt, HostProbe(*view, "seen", another_engine=another), self.now))
             case ev.FencePeer(attempt) | ev.RequireOverride(attempt):
                 self.record = self.failover_record(FailoverPhase.FEEDING) if good else None
                 process.fencing = False
