@@ -98,7 +98,10 @@ class Checkpointer:
         self._stats.paused(outcome)
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
             # When this process exits, the guest is resumed with its output blocked (invariant 5).
-            raise HypervisorError(f"cannot resume the guest, exiting: {outcome.problem}")
+            raise HypervisorError(
+                f"Cannot resume the guest: {outcome.problem} Exiting. If the guest stays suspended, run `checkpointd "
+                "recover`."
+            )
         closed = next(iter(outcome.closed[len(disks) :]), None)
         if outcome.status:
             failure = self._failed(outcome, output_closed=closed is not None)
@@ -247,8 +250,8 @@ class Checkpointer:
             return e.GuestEnded(ended)
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(
-                "the dirty log or the memory map is no longer reliable "
-                f"({outcome.problem}). Exiting. The next primary starts with a full sync"
+                f"The dirty log or the memory map is no longer reliable. {outcome.problem} Exiting. Restart "
+                "`checkpointd primary`, which starts with a full sync."
             )
         self._metrics.failed()
         waiting = outcome.suspend_pending_ns > 0 and self._output_waiting()

@@ -124,8 +124,8 @@ def lock_guest(state_dir: Path, info: DomainInfo) -> DaemonLock:
         return DaemonLock(state_dir, info.uuid)
     except LockedError as error:
         raise DomainBusyError(
-            f"another primary (pid {error.holder}) already protects {info.name}, or a guest with the same UUID. "
-            "Check it with `checkpointd status`, and stop it before you start a new one"
+            f"Another primary (pid {error.holder}) already protects {info.name}, or a guest with the same UUID. "
+            "Check it with `checkpointd status`, and stop it before you start a new one."
         ) from error
 
 
@@ -192,8 +192,8 @@ def _after_reboot(
     found = _await_domain(hypervisor, old.uuid, stopped, timeout, other_than=old.domid)
     if found is None and not stopped():
         raise NoSuchDomainError(
-            f"domain {old.domid} ({old.name}) shut down for a reboot, but no new domain with UUID {old.uuid} "
-            f"appeared within {timeout:g} s. Check the toolstack's log, then start the guest and its primary again"
+            f"Domain {old.domid} ({old.name}) shut down for a reboot, but no new domain with UUID {old.uuid} "
+            f"appeared within {timeout:g} s. Check the toolstack's log, then start the guest and its primary again."
         )
     return found
 
@@ -234,7 +234,7 @@ def _protect(
                 f"--secondary is {options.secondary}, but the secondary at {before.peer.host} may still have a replica "
                 f"of {info.name} and could fail over. Either run the primary with the previous secondary and stop it "
                 f"cleanly, or make sure that {before.peer.host} is powered off and run "
-                f"`checkpointd standalone {info.name} --force`. Then retry"
+                f"`checkpointd standalone {info.name} --force`. Then retry."
             )
         volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
         record = records.update(
@@ -331,9 +331,9 @@ def client_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
         trusted = {name: key for name, key in own.trusted().items() if name != LOOPBACK}
         if address.host not in trusted and len(trusted) != 1:
             raise KeyFileError(
-                f"no trusted key for the secondary at {address.host}. On the secondary, run "
+                f"There is no trusted key for the secondary at {address.host}. On the secondary, run "
                 "`checkpointd keys show --role secondary`. On this host, run "
-                f"`checkpointd keys trust --role primary {address.host} KEY`"
+                f"`checkpointd keys trust --role primary {address.host} KEY`."
             )
         public = trusted.get(address.host) or next(iter(trusted.values()))
     return own.own(), Endpoint(address.host, public, address.control_port, address.bulk_port)

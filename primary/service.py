@@ -190,12 +190,15 @@ class PrimaryService:
         FenceError while the secondary is reachable, or if `guest` is another guest.
         """
         if guest != self._domain.info.uuid:
-            raise FenceError(f"this primary protects {self._domain.info.name}, not {guest}")
+            raise FenceError(
+                f"This primary protects {self._domain.info.name}, not {guest}. Nothing was changed. Check `checkpointd "
+                "status`."
+            )
         last_contact_ns = self._control.last_received_ns or 0
         age_ns = time.monotonic_ns() - last_contact_ns
         if self._control.connected or age_ns <= self._options.peer_timeout:
             raise FenceError(
-                f"the secondary at {self._options.secondary} is reachable, so its host is running. Nothing was changed"
+                f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was changed."
             )
         self._events.put(e.PeerFenced(self._term + OVERRIDE_TERM_STEP, last_contact_ns))
         return age_ns if last_contact_ns else 0
@@ -390,7 +393,10 @@ class PrimaryService:
                 failpoints.point("primary.after-release")
             case e.DiscardInFlight():
                 if not self._sender.discard(DISCARD_TIMEOUT):
-                    raise CheckpointdError("the sender thread is stuck. Exiting, so that no arena is overwritten")
+                    raise CheckpointdError(
+                        "The sender thread is stuck. Exiting, so that no checkpoint is overwritten while it is sent. "
+                        "Restart `checkpointd primary`, and report this as a bug."
+                    )
                 self._checkpointer.requeue_all()
                 self._stats.discarded()
             case e.NewSession():

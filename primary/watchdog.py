@@ -60,7 +60,11 @@ class Watchdog:
             polls = polls + 1 if current == previous else 0
             previous = current
             if (idle := polls * self._poll_interval) > self._limit():
-                log.critical("The engine has made no progress for %.0f s. Exiting, so that the guest is resumed.", idle)
+                log.critical(
+                    "The engine has made no progress for %.0f s. Exiting, so that the guest is resumed. Check the "
+                    "host's load and storage, and restart `checkpointd primary`.",
+                    idle,
+                )
                 BackgroundCall("crash-report").start(self._write_report)
                 self._stopped.wait(EXIT_GRACE)
                 self._end(EngineStalledError.exit_code)

@@ -83,7 +83,9 @@ def answer(
     try:
         capacity = measure(hypervisor.name)
     except HypervisorError as error:
-        log.warning("Preflight check: cannot query the hypervisor's capacity: %s", error)
+        log.warning(
+            "The result of `checkpointd check` may be inaccurate: cannot query the hypervisor's capacity. %s", error
+        )
         capacity = Capacity(available_memory(), 0)
     overwrite = _check_overwrite(check, options, hypervisor, facts)
     split_brain = overwrite if overwrite and overwrite.code == arbiter.RefusalCode.SPLIT_BRAIN else None
@@ -170,19 +172,19 @@ def _check_fence(
     """Test the fence that a failover would use. Return its status and a description."""
     match fence_method(options, hypervisor, check.boot_id):
         case FenceMethod.DISABLED:
-            return FenceStatus.DISABLED, "the old guest is not fenced (--unsafe-no-fencing), so both may run"
+            return FenceStatus.DISABLED, "The old guest is not fenced (--unsafe-no-fencing), so both copies may run."
         case FenceMethod.PROCESS:
-            return FenceStatus.READY, "the guest's process on this machine is killed"
+            return FenceStatus.READY, "Before a failover, the secondary kills the guest's process on this machine."
         case FenceMethod.COMMAND:
             assert options.fence_command is not None
             name = options.fence_command[0]
             if problem := check_executable("--fence-command", options.fence_command):
                 return FenceStatus.FAILING, str(problem)
             if options.fence_check is None:
-                return FenceStatus.UNTESTED, f"the command {name}, untested without --fence-check"
+                return FenceStatus.UNTESTED, f"The fence command {name} is untested, because there is no --fence-check."
             environment = fence_environment(check.uuid, check.name, None, address, check.boot_id)
             if problem := FenceCheck(options.fence_check, environment).run():
                 return FenceStatus.FAILING, str(problem)
-            return FenceStatus.READY, f"the command {name}; {options.fence_check[0]} passed"
+            return FenceStatus.READY, f"The fence command is {name}, and its check {options.fence_check[0]} passed."
         case FenceMethod.UNAVAILABLE:
             return FenceStatus.UNAVAILABLE, ""

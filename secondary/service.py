@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
-    from checkpointd.secondary.disk.freeze import VolumeFreezer
+    from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
     from checkpointd.wire.frames import FrameError, Header
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import Message
@@ -359,7 +359,9 @@ class SecondaryService:
                 del self._drivers[driver.uuid]
                 driver.close()
         if len(self._drivers) >= MAX_DOMAINS:
-            raise CheckpointdError(f"The secondary has reached its limit of {MAX_DOMAINS} guests.")
+            raise CheckpointdError(
+                f"The secondary has reached its limit of {MAX_DOMAINS} guests. Use another secondary for this guest."
+            )
         return self._add_driver(record)
 
     def _add_driver(

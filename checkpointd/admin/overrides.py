@@ -103,7 +103,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
             each.record.uuid + (f" --namespace {each.records.namespace}" if each.records.namespace else "")
             for each in found
         )
-        raise UsageError(f"{guest} has {len(found)} records here, so nothing is changed. Name one of: {choices}.")
+        raise UsageError(f"{guest} has {len(found)} records here, so nothing was changed. Specify one of: {choices}.")
     return found[0]
 
 
@@ -128,7 +128,7 @@ def promote_disks(guest: StoredGuest) -> OverrideReport:
     for probe in start_gate.probe_running(paths):
         if arbiter.is_changed(record, probe):
             raise VolumeError(
-                f"{probe.path} is not the volume that holds the replica of {guest.quoted}, so nothing is changed. Put "
+                f"{probe.path} is not the volume that holds the replica of {guest.quoted}. Nothing was changed. Put "
                 f"the right volume back. {otherwise}"
             )
     final = all(volume.content is VolumeContent.FINAL for volume in record.volumes if volume.content in TRACKED)
@@ -180,7 +180,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     records, record = guest.records, guest.record
     if record.replicas:
         raise OwnershipError(
-            f"This host has the replica of {guest.quoted}, not its own disks, so nothing is changed. To start the "
+            f"This host has the replica of {guest.quoted}, not its own disks. Nothing was changed. To start the "
             f"guest from the replica, run `checkpointd failover {guest.quoted} --force`."
         )
     running = guest.running(run_dir)
@@ -236,7 +236,7 @@ def _query_peer(guest: StoredGuest, domain: str) -> OverrideReport:
         unknown = f"whether the secondary has failed over: {objection.message.removesuffix('.')}"
         return OverrideReport(unverified=[unknown, peer_is_off(peer.host)])
     if objection.code in (RefusalCode.RUNNING, RefusalCode.REPLICA):
-        raise OwnershipError(f"Nothing is changed, because of the copy on {peer.host}. {objection}")
+        raise OwnershipError(f"Nothing was changed, because of the copy on {peer.host}. {objection}")
     has = "has" if objection.code == RefusalCode.STALE else "may have"  # unrelated histories do not show which is newer
     return OverrideReport(
         verified=[

@@ -6,8 +6,8 @@ import mmap
 import os
 from typing import TYPE_CHECKING, Any, Protocol
 
+from checkpointd.bench.c_extension import ffi, lib
 from checkpointd.bench.engine import PAGE
-from checkpointd.bench.lib import ffi, lib
 
 if TYPE_CHECKING:
     import random

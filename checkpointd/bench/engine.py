@@ -62,7 +62,7 @@ class BenchEngine(Closing):
 
     def _settle(self, outcome: CaptureResult) -> None:
         if outcome.problem:
-            raise BenchError(f"an epoch failed: {outcome.problem}")
+            raise BenchError(f"The benchmark was aborted because a checkpoint failed: {outcome.problem}")
         self.carried.clear()
 
     def close(self) -> None:

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from checkpointd.bench.c_extension import ffi
 from checkpointd.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchEngine, BenchError
-from checkpointd.bench.lib import ffi
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import EXTENT_PAGES, UnsafeOptions
 from checkpointd.hypervisor.capacity import mapping_limit
@@ -104,7 +104,10 @@ class HypervisorCalls:
 
 def _check(what: str, status: int) -> None:
     if status:
-        raise BenchError(f"the hypervisor's {what} failed: {os.strerror(-status)}")
+        raise BenchError(
+            f"The hypervisor operation `{what}` failed: {os.strerror(-status)}. The benchmark was aborted. Check that "
+            "the guest is running, then retry."
+        )
 
 
 class GuestEngine(BenchEngine):

@@ -76,7 +76,7 @@ def put_section(path: Path, name: str, text: str) -> None:
     before, found, rest = path.read_text(encoding="utf-8").partition(begin)
     _, ends, after = rest.partition(end)
     if not (found and ends):
-        raise UsageError(f"{path} has no lines `{begin.strip()}` and `{end}`, so it is unchanged. Add them")
+        raise UsageError(f"{path} has no lines `{begin.strip()}` and `{end}`, so it is unchanged. Add them.")
     path.write_text(before + begin + text + end + after, encoding="utf-8")
 
 

@@ -37,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def require_known(names: Iterable[str], known: Collection[str]) -> None:
     """Raise UsageError if a scenario does not exist."""
     if unknown := [name for name in names if name not in known]:
-        raise UsageError(f"Unknown scenario: {', '.join(unknown)}. Choose from: {', '.join(known)}")
+        raise UsageError(f"Unknown scenario: {', '.join(unknown)}. Choose from: {', '.join(known)}.")
 
 
 def run(

@@ -125,7 +125,7 @@ class DowntimeProbe:
     def is_suspended(self) -> bool:
         """Return whether the domain is suspended now. Raises BenchError if it has ended."""
         if lib.xen_domain_state(self._libs, self._domid, self._info) < 0:
-            raise BenchError(f"domain {self._domid} has ended while it was measured")
+            raise BenchError(f"Domain {self._domid} ended during the measurement. Start the guest, then retry.")
         return bool(lib.xen_is_suspended(self._info))
 
     def count(self) -> int:

@@ -52,7 +52,10 @@ def grow(run_dir: Path, uuid: str) -> dict[str, DiskSize]:
                 server.remove()  # the NBD devices have the old size
             _grow(dm.device_name(uuid, disk), size.volume)
         except OSError as error:
-            raise HypervisorError(f"Cannot grow disk {disk} of guest {uuid}: {error}. It keeps its size.") from error
+            raise HypervisorError(
+                f"Cannot grow disk {disk} of guest {uuid}: {error}. Its size is unchanged. Check `dmsetup status` and "
+                "the kernel log."
+            ) from error
     return smaller
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.bench import domain, remus, runner
+from checkpointd.bench import compare_downtime, domain, runner
 from checkpointd.bench.guest import Target
 from checkpointd.cli import arguments
 
 if TYPE_CHECKING:
     import argparse
 
-SCENARIOS = {"domain": domain, "remus": remus}
+SCENARIOS = {"domain": domain, "remus": compare_downtime}
 DESCRIPTION = """\
 Measure what checkpoints cost a running, unprotected guest. The guest is suspended repeatedly, and keeps running
 afterwards. Each result is a median with quartiles, and a ratio to a baseline. Run it on an otherwise idle host, and

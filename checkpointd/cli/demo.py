@@ -60,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
             below.mkdir(parents=True, exist_ok=True)
         directory = Path(tempfile.mkdtemp(prefix="d", dir=below))
     except OSError as error:
-        raise UsageError(f"Cannot create {error.filename}: {error.strerror}. Choose another --work-dir") from error
+        raise UsageError(f"Cannot create {error.filename}: {error.strerror}. Choose another --work-dir.") from error
     try:
         with exit_on_signal():
             result = scenario.run(directory, interval=args.interval, memory=args.memory, seed=seed, output=_print)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import commands
+from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
 from checkpointd.util.errors import UsageError
 
@@ -27,7 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    plan = commands.plan_discard(args.run_dir, args.state_dir, args.guest, args.namespace)
+    plan = ownership_commands.plan_discard(args.run_dir, args.state_dir, args.guest, args.namespace)
     quoted, name = plan.guest.quoted, plan.guest.record.display_name
     print(f"Discarding {quoted} on this host loses:", *(plan.losses or ["no data"]), sep="\n  ", flush=True)
     if plan.may_be_only_copy:

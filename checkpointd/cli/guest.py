@@ -136,16 +136,19 @@ def _manage(args: argparse.Namespace) -> int:
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
     guest = args.guest or (None if args.domid is None else str(args.domid))
+    everywhere = domain_dir.read_all(args.run_dir)
     found = [
         (namespace, info)
-        for namespace, info in domain_dir.read_all(args.run_dir)
+        for namespace, info in everywhere
         if args.namespace in (None, namespace) and (guest is None or selector.matches(guest, info))
     ]
     if args.action == "list":
         if not found:
             print("No embedded guest is running.", file=sys.stderr)
         for namespace, info in found:
-            print(_describe(namespace, info))
+            others = (each for where, each in everywhere if where == namespace)
+            unique = [each for each in others if selector.matches(info.name, each)] == [info]
+            print(_describe(namespace, info, by_name=unique))
         return 0
     if guest is None:
         raise UsageError(f"Specify the guest to {args.action}. See `checkpointd guest list`.")
@@ -178,7 +181,7 @@ def _require_only_copy(info: DomainInfo, run_dir: Path | None) -> None:
             )
 
 
-def _describe(namespace: str, info: DomainInfo) -> str:
+def _describe(namespace: str, info: DomainInfo, *, by_name: bool) -> str:
     """Describe the state of a guest, with the commands that apply to it."""
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
@@ -193,7 +196,7 @@ def _describe(namespace: str, info: DomainInfo) -> str:
         return f"{head}\n  {state}, a primary is attached. See `checkpointd status`"
     if view.buffering:
         state += ", output blocked until a primary protects it again"
-    this = domain_dir.options_for(namespace, info)
+    this = domain_dir.options_for(namespace, info, by_name=by_name)
     if view.paused:
         advice = f"""if it has failed over: checkpointd guest destroy {this}
   otherwise: checkpointd guest resume {this}"""

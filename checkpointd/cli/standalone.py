@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import commands
+from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
 
 if TYPE_CHECKING:
@@ -27,5 +27,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    print(commands.standalone(args.run_dir, args.state_dir, args.guest, args.namespace))
+    print(ownership_commands.standalone(args.run_dir, args.state_dir, args.guest, args.namespace))
     return 0

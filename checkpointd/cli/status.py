@@ -101,7 +101,7 @@ def run(args: argparse.Namespace) -> int:
         if lines := page(host, time.time()):
             print("\n".join(lines), flush=True)
     if timed_out:
-        raise ProtectionLostError("Timed out: not all guests are protected.")
+        raise ProtectionLostError("Timed out: not all guests are protected. Run `checkpointd status` for the cause.")
     return int(args.exit_code and not host.healthy)
 
 

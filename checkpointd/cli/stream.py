@@ -121,7 +121,7 @@ def summary(report: VerifyReport) -> dict[str, object]:
         "closed": report.closed,
         "complete_epochs": report.complete_epochs,
         "records": report.records,
-        "nbytes": report.nbytes,
+        "bytes": report.nbytes,
         "errors": report.errors,
         "notes": report.notes,
     }

@@ -36,7 +36,12 @@ class BackgroundCall:
         try:
             thread.start()
         except RuntimeError as error:
-            log.warning("%s: deferred, because no thread can be started: %s", self._name, error)
+            log.warning(
+                "Cannot start a thread for %s: %s. The task is deferred. If this recurs, check the host's memory and "
+                "task limit.",
+                self._name,
+                error,
+            )
             return False
         self._thread = thread
         return True

@@ -71,7 +71,10 @@ class ControlServer(Closing):
             self._inode = self._bind()
         except OSError as error:
             self._listener.close()
-            raise StateError(f"Cannot create the control socket {self.path}: {error.strerror}.") from error
+            raise StateError(
+                f"Cannot create the control socket {self.path}: {error.strerror}. Make its directory writable, or "
+                "choose another --run-dir."
+            ) from error
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="control", daemon=True)
         self._thread.start()
@@ -115,7 +118,11 @@ class ControlServer(Closing):
     def _serve_connection(self, connection: socket.socket) -> None:
         _, uid, _ = UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, UCRED.size))
         if uid not in (0, os.geteuid()):
-            log.warning("Rejected a control connection from user %d: permission denied.", uid)
+            log.warning(
+                "Rejected a control connection from user %d: permission denied. Run commands as the daemon's user or "
+                "as root.",
+                uid,
+            )
             return
         request = _receive(connection, MAX_REQUEST, time.monotonic() + REQUEST_TIMEOUT)
         try:
@@ -123,7 +130,9 @@ class ControlServer(Closing):
         except CheckpointdError as error:
             reply = json.dumps({"error": str(error), "exit_code": error.exit_code})
         except Exception:
-            log.exception("A control command failed.")
+            log.exception(
+                "A control command failed with an internal error. The daemon keeps running. Report this as a bug."
+            )
             text = "The command failed with an internal error. See the daemon's log."
             reply = json.dumps({"error": text, "exit_code": DaemonError.exit_code})
         connection.settimeout(REQUEST_TIMEOUT)

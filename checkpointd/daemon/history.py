@@ -89,7 +89,12 @@ class HistoryWriter(Closing):
                 failing = False
             except OSError as error:
                 if not failing:
-                    log.warning("Cannot write %s: %s. History events are being lost.", self._path, error.strerror)
+                    log.warning(
+                        "Cannot write %s: %s. History events are being lost. Free space on that file system, or make "
+                        "the file writable.",
+                        self._path,
+                        error.strerror,
+                    )
                 failing = True
 
 

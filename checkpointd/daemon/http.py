@@ -196,7 +196,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             code, kind, body = self.server.health.answer(urlsplit(self.path).path)
         except Exception as error:
             trace = not isinstance(error, CheckpointdError)  # an expected error needs no traceback
-            log.error("HTTP %s failed: %s", self.path, error, exc_info=trace)
+            log.error(
+                "The HTTP request for %s failed, which affects only monitoring: %s", self.path, error, exc_info=trace
+            )
             code, kind, body = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the log.")
         self.send_response(code)
         self.send_header("Content-Type", kind)

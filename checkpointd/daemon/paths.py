@@ -125,7 +125,9 @@ def private(directory: Path) -> Path:
         make_private_directory(directory)
         link, found = directory.lstat(), directory.stat()  # check a link, too: its owner could point it elsewhere
     except OSError as error:
-        raise StateError(f"Cannot create {directory}: {error.strerror}.") from error
+        raise StateError(
+            f"Cannot create {directory}: {error.strerror}. Create it for this user, or choose another directory."
+        ) from error
     others_write = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
     if {link.st_uid, found.st_uid} != {os.geteuid()} or others_write:
         raise StateError(

@@ -27,7 +27,7 @@ def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
         if (probe := _bound(port, kind)) is not None:
             probe.close()
             return port
-    raise CheckpointdError("all ports of this process's block are taken")
+    raise CheckpointdError("All ports reserved for this process are in use. Stop other demos, then retry.")
 
 
 @cache
@@ -40,7 +40,9 @@ def _block() -> tuple[socket.socket, Iterator[int]]:
         first = FIRST + number % BLOCKS * SIZE
         if (holder := _bound(first, socket.SOCK_STREAM)) is not None:
             return holder, itertools.cycle(range(first + 1, first + SIZE))
-    raise CheckpointdError(f"no block of ports between {FIRST} and {FIRST + BLOCKS * SIZE} is free")
+    raise CheckpointdError(
+        f"No port range between {FIRST} and {FIRST + BLOCKS * SIZE} is free. Stop other demos, then retry."
+    )
 
 
 def _bound(port: int, kind: socket.SocketKind) -> socket.socket | None:

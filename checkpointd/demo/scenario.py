@@ -124,7 +124,7 @@ def _boot_from_disk(rig: Rig, info: DomainInfo, memory: str) -> None:
     deadline = time.monotonic() + DESTROY_TIMEOUT
     while hypervisor.domains():
         if time.monotonic() > deadline:
-            raise DemoError("The guest was destroyed, but its host process has not exited")
+            raise DemoError("The guest was destroyed, but its host process has not exited. Report this as a bug.")
         time.sleep(0.01)
     options = ("--namespace", "secondary", "--uuid", info.uuid, "--listen", str(info.config["address"]))
     rig.guest_is_up(rig.guest(DOMID, "--memory", memory, "--disk", DISK, *options))

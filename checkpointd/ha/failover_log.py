@@ -57,7 +57,7 @@ class FailoverLog:
         try:
             self.records.update(uuid, advanced)
         except StateError as error:
-            log.error("%s: cannot store the failover phase %s: %s", uuid, phase, error)
+            log.error("%s: Cannot store the failover phase %s. The failover continues. %s", uuid, phase, error)
 
     def clear(self, uuid: str) -> None:
         """Remove the record once the guest runs on either host, or its replica is gone. An error is logged, not
@@ -67,7 +67,12 @@ class FailoverLog:
             if self.load(uuid):
                 self.records.update(uuid, lambda record: replace(record, failover=None))
         except StateError as error:
-            log.error("%s: the next start of the secondary will report an unfinished failover: %s", uuid, error)
+            log.error(
+                "%s: Cannot clear the failover record, so the secondary will report an unfinished failover at its "
+                "next start. %s",
+                uuid,
+                error,
+            )
 
 
 def fence_summary(failover: FailoverRecord) -> str:

@@ -198,7 +198,9 @@ def probe(disk: str, path: Path) -> VolumeProbe:
     except FileNotFoundError:
         return VolumeProbe(disk, str(path), "", blank=True)
     except OSError as error:
-        raise VolumeError(f"{path} cannot be read: {error.strerror}") from error
+        raise VolumeError(
+            f"Cannot read the volume {path}: {error.strerror}. Check its device and permissions."
+        ) from error
 
 
 def probe_running(disks: Mapping[str, Path]) -> list[VolumeProbe]:
@@ -241,10 +243,12 @@ def require_unused(path: Path, root: Path = volumes.ROOT) -> None:
     try:
         user = volumes.user_of(path, root)
     except OSError as error:
-        raise VolumeError(f"{path} cannot be opened: {error.strerror}") from error
+        raise VolumeError(
+            f"Cannot open the volume {path}: {error.strerror}. Check its device and permissions."
+        ) from error
     if user:
         raise VolumeError(
-            f"{path} is in use by {user}, so it is left untouched. Release it there, or use another volume"
+            f"{path} is in use by {user}, so it is left untouched. Release it there, or use another volume."
         )
 
 

@@ -87,7 +87,9 @@ class OwnershipStore:
         except FileNotFoundError:
             return Ownership(_canonical(uuid))
         except OSError as error:
-            raise StateError(f"{path} cannot be read: {error.strerror}") from error
+            raise StateError(
+                f"{path} cannot be read: {error.strerror}. Check its permissions and its file system."
+            ) from error
         try:
             record, written_to = _decode(data, _canonical(uuid))
         except ValueError as error:
@@ -116,7 +118,7 @@ class OwnershipStore:
                 if not (old.term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
                     raise StateError(
                         f"Cannot change {path} from term {old.term}, epoch {old.next_epoch} to term {new.term}, epoch "
-                        f"{new.next_epoch}: terms and epoch numbers must never be reused."
+                        f"{new.next_epoch}: terms and epoch numbers must never be reused. Report this as a bug."
                     )
                 if new != old or always:
                     put(self._directory, path.name, lambda fd: _encode(new, self._identify(fd)), files=self._files)
@@ -243,7 +245,7 @@ def _canonical(uuid: str) -> str:
     try:
         return str(uuids.UUID(uuid))
     except ValueError:
-        raise StateError(f"{uuid!r} is not a UUID, so it has no ownership record") from None
+        raise StateError(f"{uuid!r} is not a UUID, so it has no ownership record.") from None
 
 
 @codec.serializable

@@ -119,4 +119,6 @@ class Arena:
             self._memory.close()
         except BufferError as error:
             self._open()
-            raise NativeError("Internal error: an arena was closed while views of it are in use.") from error
+            raise NativeError(
+                "Internal error: an arena was closed while views of it are in use. Report this as a bug."
+            ) from error

@@ -266,6 +266,9 @@ def _request(
 
 def _result(result: CData) -> CaptureResult:
     if result.step == lib.CK_STEP_ARENA:
-        raise NativeError("Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty).")
+        raise NativeError(
+            "Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty). Report this as a "
+            "bug."
+        )
     numbers = {name: int(getattr(result, name)) for name in _NUMBERS}
     return CaptureResult(step=_STEPS[result.step], closed=tuple(result.closed[0 : result.nr_closed]), **numbers)

@@ -22,7 +22,10 @@ class NetBuffer:
         """Start the threads of a buffer of `limit_bytes`. Raises NativeError."""
         out = ffi.new("struct ck_netbuf **")
         if status := lib.ck_netbuf_new(limit_bytes, out):
-            raise NativeError(f"Cannot create an output buffer of {limit_bytes >> 20} MiB: {os.strerror(-status)}.")
+            raise NativeError(
+                f"Cannot create an output buffer of {limit_bytes >> 20} MiB: {os.strerror(-status)}. Reduce "
+                "--output-buffer, or free memory on this host."
+            )
         self._netbuf: CData = ffi.gc(out[0], lib.ck_netbuf_free)
         self._numbers: dict[str, int] = {}  # of the taps, by interface
 

@@ -38,7 +38,10 @@ def format_memory(fd: int, disks: Sequence[int], ring_bytes: int) -> None:
     2 MiB. Raises NativeError.
     """
     if status := lib.ck_write_log_format(fd, list(disks), len(disks), ring_bytes):
-        raise NativeError(f"Cannot create the write log for {len(disks)} disks: {os.strerror(-status)}.")
+        raise NativeError(
+            f"Cannot create the write log for {len(disks)} disks: {os.strerror(-status)}. Check this host's free "
+            "memory."
+        )
 
 
 class WriteLog:
@@ -48,7 +51,10 @@ class WriteLog:
         """Map the log in `fd`, which the caller keeps. Raises NativeError."""
         out = ffi.new("struct ck_write_log **")
         if status := lib.ck_write_log_map(fd, -1, out):
-            raise NativeError(f"Cannot map the guest's write log: {os.strerror(-status)}.")
+            raise NativeError(
+                f"Cannot map the guest's write log: {os.strerror(-status)}. Its disks cannot be replicated. Check this "
+                "host's free memory, then restart `checkpointd primary`."
+            )
         self._log: CData = ffi.gc(out[0], lib.ck_write_log_free)
         self._state = lib.ck_write_log_state(self._log)
 
@@ -206,6 +212,8 @@ class WriteLog:
 
 def _check(status: int) -> None:
     if status == -errno.ENODATA:
-        raise WriteLogOverflowError("The write log overflowed: the guest wrote faster than the secondary received.")
+        raise WriteLogOverflowError(
+            "The write log overflowed: the guest wrote faster than the secondary received. A disk resync follows."
+        )
     if status < 0:
         raise NativeError("The process that logs the guest's disk writes is stalled in a write.")

@@ -153,7 +153,8 @@ class NetworkOutput:
                 elif not tc.is_intact(tap):
                     self._repairs += 1
                     log.error(
-                        "Another program removed or changed the tap of %s. Replacing it; buffered packets are lost.",
+                        "Another program removed or changed the tap of %s. Replacing it; buffered packets are lost. "
+                        "Stop the program that manages this interface from changing it.",
                         tc.name_of(index),
                     )
                     self._untap(index)
@@ -182,7 +183,7 @@ class NetworkOutput:
                 self._repairs += 1
                 log.error(
                     "Another program removed the redirect filter of %s. The filter is restored. Packets sent in the "
-                    "meantime were not buffered.",
+                    "meantime were not buffered. Find the program that runs `tc` on this interface, and stop it.",
                     tc.name_of(index),
                 )
 
@@ -259,7 +260,10 @@ class NetworkOutput:
                 tc.set_passthrough(index)
         failpoints.point("output.passing")
         if not netbuf.flush(FLUSH_TIMEOUT):
-            log.warning("Timed out transmitting the guest's released packets. Some of them are lost.")
+            log.warning(
+                "Timed out transmitting the guest's released packets. Some were dropped, and TCP will retransmit "
+                "those of open connections. No action is needed."
+            )
         for index, owned in self._clsact.items():
             with _ignore_if_gone(index):
                 tc.clear(index, clsact=owned)

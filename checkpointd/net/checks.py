@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from checkpointd.native import redirect
+from checkpointd.native import bpf_redirect
 from checkpointd.net import tc
 from checkpointd.util.problem import Problem
 
@@ -61,7 +61,7 @@ def check_interface(name: str) -> Problem | None:
         )
     try:
         found = tc.filters(index)
-        if redirect.count_tcx_programs(index):
+        if bpf_redirect.count_tcx_programs(index):
             return Problem(
                 "tcx-program",
                 f"A third-party eBPF program (tcx) receives the guest's packets before all filters on {name}.",

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from checkpointd.native import redirect
+from checkpointd.native import bpf_redirect
 from checkpointd.net.rtnetlink import EGRESS, INGRESS, Netlink
 
 NAME: Final = "checkpointd"  # of checkpointd's filters in `tc filter show`; the target follows after a colon
@@ -97,8 +97,8 @@ def create_tap(guest: int) -> Tap:
             Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6").write_text("1", encoding="ascii")
         with Netlink() as netlink:
             netlink.add_clsact(index)
-            _set_filter(netlink, index, EGRESS, redirect.tap_egress_program(), NAME)
-            _set_filter(netlink, index, INGRESS, redirect.return_program(guest), NAME)
+            _set_filter(netlink, index, EGRESS, bpf_redirect.tap_egress_program(), NAME)
+            _set_filter(netlink, index, INGRESS, bpf_redirect.return_program(guest), NAME)
             netlink.set_up(index, queue=_QUEUE, alias=f"checkpointd output buffer for {name_of(guest)}")
     except BaseException:
         os.close(fd)
@@ -126,12 +126,12 @@ def set_redirect(index: int, tap: int | None) -> None:
 
     Replaces the previous filter atomically. Once the tap is gone, all frames are dropped.
     """
-    _put(index, redirect.to_tap_program(tap or 0), str(tap) if tap else _DROP)
+    _put(index, bpf_redirect.to_tap_program(tap or 0), str(tap) if tap else _DROP)
 
 
 def set_passthrough(index: int) -> None:
     """Pass all frames of the guest, including those that still return from the tap."""
-    _put(index, redirect.pass_program(), _PASS)
+    _put(index, bpf_redirect.pass_program(), _PASS)
 
 
 def _put(index: int, program: int, where: str) -> None:
@@ -188,7 +188,7 @@ def is_intact(tap: int) -> bool:
     try:
         with Netlink() as netlink:
             first = [[each for each in netlink.filters(tap, side) if each[0] <= FIRST] for side in (INGRESS, EGRESS)]
-            bypassed = netlink.has_xdp(tap) or redirect.count_tcx_programs(tap)
+            bypassed = netlink.has_xdp(tap) or bpf_redirect.count_tcx_programs(tap)
             return netlink.is_up(tap) and first == [ours, ours] and not bypassed
     except OSError as error:
         if error.errno != errno.ENODEV:

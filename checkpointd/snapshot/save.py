@@ -107,7 +107,7 @@ def run_save(options: SaveOptions, progress: Callable[[int, int], None]) -> Save
         raise UnsupportedGuestError(
             f"{info.name} has writable disks ({', '.join(info.disks)}), but the file would contain only its memory. "
             "Restoring it with newer disks corrupts the guest's file systems. Use --pause or --destroy to keep the "
-            "disks consistent with the file, or accept the risk with --unsafe-disk"
+            "disks consistent with the file, or accept the risk with --unsafe-disk."
         )
     _check_target(options, info)
     with ExitStack() as stack:
@@ -141,15 +141,15 @@ def _check_target(options: SaveOptions, info: DomainInfo) -> None:
     path = options.target
     if path == "-":
         if sys.stdout.isatty():
-            raise UsageError("refusing to write guest memory to a terminal. Redirect standard output")
+            raise UsageError("Cannot write guest memory to a terminal. Redirect standard output.")
         if options.after is AfterSave.DESTROY:
             raise UsageError(
                 "--destroy needs a file, because data written to a pipe can still be lost. Use --pause, and destroy "
-                "the guest after you have verified the copy"
+                "the guest after you have verified the copy."
             )
         return
     if os.path.exists(path) and not options.force:
-        raise UsageError(f"{path} already exists. Use --force to replace it")
+        raise UsageError(f"{path} already exists. Use --force to replace it.")
     directory = os.path.dirname(os.path.realpath(path))
     memory = info.ram_pages * PAGE_SIZE
     needed = memory + memory // RESENT_DIVISOR
@@ -161,5 +161,5 @@ def _check_target(options: SaveOptions, info: DomainInfo) -> None:
     if free < needed and not path.endswith(".zst"):  # the compressed size is unknown
         raise StateError(
             f"{directory} has {free >> 20} MiB free, but the image of {info.name} takes about {needed >> 20} MiB. "
-            "Free some space, or save to another file system"
+            "Free some space, or save to another file system."
         )

@@ -101,7 +101,10 @@ class SnapshotWriter:
             self._precopy()
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
             # When this process exits, the guest is resumed (invariant 5).
-            raise HypervisorError(f"cannot resume the guest, exiting: {outcome.problem}")
+            raise HypervisorError(
+                f"Cannot resume the guest: {outcome.problem} Exiting. If the guest stays suspended, run `checkpointd "
+                "recover`."
+            )
         self._check(outcome)
         self._budget = self._new_budget()
         self._write()
@@ -119,7 +122,7 @@ class SnapshotWriter:
         if most is not None and pages > most:
             raise HypervisorError(
                 f"{self._domain.info.name} has grown during the save: the image has {pages} pages, but the saved "
-                f"configuration allows {most}. Save the guest again"
+                f"configuration allows {most}. Save the guest again."
             )
         arena = self._memory.arenas[0]
         self._stream.end(arena.context, arena.devices)
@@ -132,7 +135,7 @@ class SnapshotWriter:
             self._memory.maintain()
         ended = self._domain.ended()
         if ended is not None:
-            raise HypervisorError(f"the guest has ended ({ended})")
+            raise HypervisorError(f"The guest has ended ({ended}), so the save was aborted.")
         if problem := self._domain.problem:
             raise HypervisorError(str(problem))
 
@@ -152,7 +155,7 @@ class SnapshotWriter:
             self._check(outcome)
             # No other check during pre-copy detects a guest that has ended, or that another process has taken over.
             if (ended := self._domain.ended()) is not None:
-                raise HypervisorError(f"the guest has ended ({ended})")
+                raise HypervisorError(f"The guest has ended ({ended}), so the save was aborted.")
             self._write()
             self._memory.dirty.retain(0)
             if budget.converged(outcome.pages + outcome.zeros, outcome.remaining):
@@ -166,7 +169,7 @@ class SnapshotWriter:
         return ProtectionLostError(
             f"{self._domain.info.name} dirties memory faster than it can be copied: {left} pages remain after "
             f"{self._budget.staged} were copied, and the checkpoint buffer holds {self._arena_pages}. Use a larger "
-            "--checkpoint-buffer. The guest's memory size is always enough"
+            "--checkpoint-buffer. The guest's memory size is always enough."
         )
 
     def _check(self, outcome: CaptureResult) -> None:
@@ -176,8 +179,8 @@ class SnapshotWriter:
             return
         ended = self._domain.ended()
         if ended is not None or outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):
-            raise HypervisorError(f"the guest has ended ({ended or 'its host is gone'})")
-        text = f"cannot capture the guest's memory: {outcome.problem}"
+            raise HypervisorError(f"The guest has ended ({ended or 'its host is gone'}), so the save was aborted.")
+        text = f"Cannot capture the guest's memory: {outcome.problem}"
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(text)
         raise CaptureFailedError(text)

@@ -65,9 +65,14 @@ def lock_memory() -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     for flags in (_MCL_CURRENT, _MCL_FUTURE | _MCL_ONFAULT):
         if libc.mlockall(flags):
-            log.warning("Cannot lock memory: %s. This process may be swapped out.", os.strerror(ctypes.get_errno()))
+            log.warning(
+                "Cannot lock memory: %s. This process may be swapped out. Run it as root, or raise its memlock limit.",
+                os.strerror(ctypes.get_errno()),
+            )
             break
     try:
         Path("/proc/self/oom_score_adj").write_text("-900", encoding="ascii")
     except OSError as error:
-        log.warning("Cannot set oom_score_adj: %s. The OOM killer may choose this process.", error.strerror)
+        log.warning(
+            "Cannot set oom_score_adj: %s. The OOM killer may choose this process. Run it as root.", error.strerror
+        )

@@ -246,7 +246,7 @@ class ControlLink:
                 self.bad_frames += 1
                 if not self._error_reported:
                     self._error_reported = True
-                    log.warning("from %s: %s", self._endpoint, error)
+                    log.warning("Rejected a message from %s. %s", self._endpoint, error)
                     self._on_error(error)
                 continue
             if message is None:

@@ -43,7 +43,10 @@ class FrameError(WireError):
     """The peer sent a malformed message, which ends its session. Both daemons must have the same version."""
 
     def __init__(self, field: str, problem: str) -> None:
-        super().__init__(f"Malformed message: {field} {problem}.")
+        super().__init__(
+            f"Malformed message: {field} {problem}. Check that both hosts run the same release; if they do, report "
+            "this as a bug."
+        )
         self.field = field
         self.problem = problem
 
@@ -213,7 +216,7 @@ def unpack(data: BytesLike) -> Header:
     if magic != MAGIC:
         raise FrameError("magic", f"is {magic:#010x}, not {MAGIC:#010x}: this is not checkpointd's protocol")
     if version != VERSION:
-        raise FrameError("version", f"is {version}, but this host uses {VERSION}. Run the same release on both hosts")
+        raise FrameError("version", f"is {version}, but this host uses {VERSION}")
     try:
         kind = Kind(kind)
     except ValueError:

@@ -125,7 +125,9 @@ class KeyStore:
         try:
             files = sorted(self._trusted.glob("*.key"))
         except OSError as error:
-            raise KeyFileError(f"Cannot list {self._trusted}: {error.strerror}.") from error
+            raise KeyFileError(
+                f"Cannot list {self._trusted}: {error.strerror}. Check its owner and permissions."
+            ) from error
         found = {}
         for path in files:
             if not _NAME.fullmatch(path.stem):
@@ -170,7 +172,9 @@ class KeyStore:
         except FileNotFoundError:
             return frozenset()
         except OSError as error:
-            raise KeyFileError(f"Cannot read {self._trusted}: {error.strerror}.") from error
+            raise KeyFileError(
+                f"Cannot read {self._trusted}: {error.strerror}. Check its owner and permissions."
+            ) from error
         return frozenset((name, status.st_ino, status.st_mtime_ns) for name, status in found)
 
     def _path(self, name: str) -> Path:
@@ -219,7 +223,9 @@ def _write_new(path: Path, public: bytes, secret: bytes | None = None) -> bool:
             os.unlink(temporary)
         fsync_directory(path.parent)
     except OSError as error:
-        raise KeyFileError(f"Cannot write {path}: {error.strerror}.") from error
+        raise KeyFileError(
+            f"Cannot write {path}: {error.strerror}. Check the permissions and free space of its directory."
+        ) from error
     return True
 
 
@@ -245,7 +251,7 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
                 raise KeyFileError(f"{path} is not a regular file. Remove it.")
             data = file.read(_FILE_MAX + 1)
     except OSError as error:
-        raise KeyFileError(f"Cannot read {path}: {error.strerror}.") from error
+        raise KeyFileError(f"Cannot read {path}: {error.strerror}. Check its owner and permissions.") from error
     if status.st_uid != os.geteuid():
         raise KeyFileError(f"{path} belongs to user {status.st_uid}. Run as that user, or change its owner with chown.")
     keys: dict[str, bytes] = {}

@@ -83,9 +83,7 @@ def _reply(socket: Socket, session: int, kind: type[Reply], endpoint: Endpoint, 
                 continue
             message = decode_payload(header, payload)
         except FrameError as error:
-            raise WireError(
-                f"Cannot decode the reply from {endpoint} ({error}). Run the same release on both hosts."
-            ) from error
+            raise WireError(f"Cannot decode the reply from {endpoint}. {error}") from error
         if isinstance(message, kind):
             return message
     raise WireError(

@@ -219,7 +219,7 @@ class ReplicationServer:
         self.bad_frames[peer.key] += 1
         if first := self._logged_routes.get(peer.key) != peer.route:
             self._logged_routes[peer.key] = peer.route
-            log.warning("%s: %s Its session is closed.", peer, error)
+            log.warning("Closed the session of %s. %s", peer, error)
         self._on_error(peer, error)
         return first
 

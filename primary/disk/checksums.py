@@ -126,7 +126,9 @@ def _digest(disks: Disks, disk: int, region: int, key: DigestKey) -> bytes:
     try:
         return key.digest(disks.read(disk, region))
     except OSError as error:
-        log.error("Cannot read MiB %d of the guest's disk %d: %s", region, disk, error)
+        log.error(
+            "Cannot read MiB %d of the guest's disk %d: %s. Check the kernel log for disk errors.", region, disk, error
+        )
         return b""
 
 

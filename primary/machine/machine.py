@@ -117,6 +117,7 @@ class PrimaryMachine:
         self.acked_epoch: int | None = None  # cleared by a full sync, and when the secondary drops its replica
         self.output = OutputCommit(buffering=buffering, replicated=replicated)
         self.peer_up = False  # the secondary has accepted the session, and has not timed out since
+        self._had_session = False  # a secondary has accepted a session of this engine
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
         self.scheduler = self._next.scheduler
@@ -332,13 +333,14 @@ class PrimaryMachine:
 
     def _on_hello_ack(self, event: e.HelloAcked) -> None:
         self.peer_up = True
+        had_session, self._had_session = self._had_session, True
         self._next.stall.resume(self._now)
         if self._shutdown is not None:
             self._send_request(self._shutdown)  # it may have been lost with the connection
         elif self.state is PrimaryState.CONNECTING:
             self._start_session(event)
         elif not event.same_process:
-            self._new_session(problems.PEER_RESTARTED)
+            self._new_session(problems.PEER_RESTARTED if had_session else problems.WAITING_FOR_PEER)
         elif self._invalidation is not None:  # the next tick repeats the request
             self._enter(PrimaryState.INVALIDATING, problems.invalidating(self._invalidation.request.reason))
         else:

@@ -64,7 +64,9 @@ def replica_rejected(cause: str) -> Problem:
 
 def checkpoint_overdue(acked_epoch: int | None) -> Problem:
     return Problem(
-        "checkpoint-overdue", f"No checkpoint has completed since epoch {acked_epoch}. The replica is outdated."
+        "checkpoint-overdue",
+        f"No checkpoint has completed since epoch {acked_epoch}. The replica is outdated.",
+        "Check the replication link and the secondary's log.",
     )
 
 
@@ -89,7 +91,7 @@ def disks_differ(mib: int, disk: str, first_mib: int, repeated_mib: int) -> Prob
     problem = Problem(
         "disks-differ",
         f"The scrub found {mib} MiB that differ between the guest's disks and the secondary's, first at MiB "
-        f"{first_mib} of {disk}. These regions are being resynced.",
+        f"{first_mib} of {disk}. These regions are being resynced. No action is needed unless this recurs.",
     )
     if not repeated_mib:
         return problem
@@ -115,7 +117,11 @@ PEER_STOPPED = Problem(
 
 
 def ack_timeout(epoch: int) -> Problem:
-    return Problem("ack-timeout", f"The secondary did not acknowledge epoch {epoch} within --ack-timeout.")
+    return Problem(
+        "ack-timeout",
+        f"The secondary did not acknowledge epoch {epoch} within --ack-timeout.",
+        "Check the replication link and the secondary's log.",
+    )
 
 
 def with_output_blocked(problem: Problem) -> Problem:

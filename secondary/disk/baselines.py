@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.block.superblock import EpochId
+    from checkpointd.secondary.disk.merge_writes import Write
     from checkpointd.secondary.disk.store import DiskStore
-    from checkpointd.secondary.disk.writes import Write
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +158,7 @@ class Baselines:
             for disk, path in paths.items():
                 self._log(disk).reset(path, superblock.disks[disk], point, samples.offsets(disk))
         except OSError as error:
-            log.warning("cannot start a change log: %s. The next resync compares the entire disk", error)
+            log.warning("Cannot start a change log: %s. The next resync compares the entire disk.", error)
 
     def _log(self, disk: str) -> ChangeLog:
         return ChangeLog(self._state_dir, self._uuid, disk)

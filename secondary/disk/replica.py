@@ -20,6 +20,7 @@ from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_su
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import UndoFile, make_journal, open_exclusively
+from checkpointd.secondary.disk.merge_writes import Write
 from checkpointd.secondary.disk.records import split
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.store import (
@@ -32,7 +33,6 @@ from checkpointd.secondary.disk.store import (
     TooLargeError,
     scan_journal,
 )
-from checkpointd.secondary.disk.writes import Write
 from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.util import failpoints
 from checkpointd.util.domain import EndReason
@@ -178,7 +178,11 @@ class GuestDisks:
             problem = store.mismatch or Problem("volume-check-failed", f"Cannot check the guest's volumes: {error}")
         for name, found in moved.items():
             how = "removed" if found is None else "replaced"
-            problem = Problem(f"volume-{how}", f"{name} was {how} while the secondary used it.")
+            problem = Problem(
+                f"volume-{how}",
+                f"{name} was {how} while the secondary used it.",
+                "Put the original volume back, or protect the guest again to resync it.",
+            )
         if store is not self._store:  # closed meanwhile, so the result is obsolete
             return None
         self.volume_problem = problem
@@ -408,7 +412,11 @@ class GuestDisks:
         """Queue a part for the volumes without the journal. The final part makes them consistent."""
         reserved = self._resize_reservation(store, sum(map(len, frames)))
         if store.unsynced and not reserved:
-            raise JournalFullError("The receive buffer (--receive-buffer) is full.")
+            raise JournalFullError(
+                "The receive buffer (--receive-buffer) is full. The epoch waits for the next disk sync. If this "
+                "recurs, "
+                "increase --receive-buffer."
+            )
         try:
             writes = [*self._writes(frames)]
             if store.state is DiskState.CONSISTENT:
@@ -447,7 +455,7 @@ class GuestDisks:
                 if record.epoch <= self._closed:
                     raise DiskError(
                         f"A write to {names[record.disk]} arrived after the epoch that it belongs to. The secondary's "
-                        "disks may be corrupt."
+                        "disks may be corrupt. Report this as a bug."
                     )
                 self._seen = max(self._seen, record.epoch)
                 if self._needs_all_regions:
@@ -463,8 +471,15 @@ class GuestDisks:
         if self._resize_reservation(store, more):
             return
         if store.unsynced or (final and not store.waiting):
-            raise JournalFullError("The receive buffer (--receive-buffer) is full.")
-        raise TooLargeError("The resync of the guest's disks does not fit the receive buffer (--receive-buffer).")
+            raise JournalFullError(
+                "The receive buffer (--receive-buffer) is full. The epoch waits for the next disk sync. If this "
+                "recurs, "
+                "increase --receive-buffer."
+            )
+        raise TooLargeError(
+            "The resync of the guest's disks does not fit the receive buffer (--receive-buffer). The guest is "
+            "unprotected while it is written directly to the volumes. To avoid this, increase --receive-buffer."
+        )
 
     def _resize_reservation(self, store: DiskStore, more: int = 0) -> bool:
         """Reserve the memory that the store uses, plus `more`. Returns False if the budget is exhausted."""
@@ -572,7 +587,10 @@ class GuestDisks:
                 try:
                     volume.grow(sizes[disk])
                 except OSError as error:
-                    raise StateError(f"Cannot grow {volume.name} to {sizes[disk]} bytes: {error.strerror}.") from error
+                    raise StateError(
+                        f"Cannot grow {volume.name} to {sizes[disk]} bytes: {error.strerror}. Grow the volume, or free "
+                        "space on its storage."
+                    ) from error
         store.resize(sizes)
 
     def _open(self, info: DomainInfo, paths: Mapping[str, Path], *, untouched: bool, booted: bool = False) -> DiskStore:

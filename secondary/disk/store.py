@@ -33,8 +33,8 @@ from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, EpochId
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import Sentinels, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch, batch_bytes, length_of
+from checkpointd.secondary.disk.merge_writes import Extent, Write, WriteSet
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
-from checkpointd.secondary.disk.writes import Extent, Write, WriteSet
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
@@ -195,7 +195,10 @@ class DiskStore:
             # An extent in the middle of another one splits it, which adds two extents.
             count, size = self._admitted.count + 2 * new.count, self._admitted.size + new.size
             if batch_bytes(count, size) > self._area:
-                raise TooLargeError("The guest has written more in one epoch than the journal holds (disk-journal).")
+                raise TooLargeError(
+                    "The guest has written more in one epoch than the journal holds (disk-journal). If this recurs, "
+                    "increase --disk-journal."
+                )
             if (
                 self._committed.count
                 and batch_bytes(self._committed.count + 2 * count, self._committed.size + size) > self._area
@@ -616,7 +619,10 @@ class DiskStore:
         if self.state is not state:
             if self.mismatch:
                 raise DiskError(f"{self.mismatch} Put the right volume back, or protect the guest again to resync it.")
-            raise DiskError(f"The disks are {self.state}, but this operation requires them to be {state}.")
+            raise DiskError(
+                f"The disks are {self.state}, but this operation requires them to be {state}. Check `checkpointd "
+                "status`. If this recurs, report it as a bug."
+            )
 
     def _merged(self, writes: Iterable[Write]) -> WriteSet:
         """Validate writes and copy their data, so that their frames can be freed. Raises DiskError."""

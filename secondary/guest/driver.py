@@ -19,10 +19,10 @@ from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import Side
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher
-from checkpointd.secondary.disk.freeze import VolumeFreezer
 from checkpointd.secondary.disk.monitor import VolumeMonitor
-from checkpointd.secondary.guest.connections import Connections
+from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
 from checkpointd.secondary.guest.context import ReplicaFacts
+from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.jobs import JobThread, ignore_result
 from checkpointd.secondary.guest.liveness import PeerLiveness

@@ -152,7 +152,7 @@ class Fencer:
 
         An operator's override after `since_ns` replaces the fence. With `override_only`, the fence itself is never run.
         Once the record is written, nothing is done if the primary has `returned()`, or unless this host is
-        `in_window()` (ha/fencing/windows.py).
+        `in_window()` (ha/fencing/time_slots.py).
         """
         failpoints.point("secondary.before-fence")
         result = FenceResult(False, str(self._no_fence))

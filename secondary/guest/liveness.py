@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.fencing.windows import FenceWindows
+from checkpointd.ha.fencing.time_slots import FenceWindows
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.secondary.machine.peer import EngineStatus
 from checkpointd.util.domain import is_on

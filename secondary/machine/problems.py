@@ -25,7 +25,9 @@ SYNC_INTERRUPTED = Problem(
     "Check the primary's host and the replication link.",
 )
 SYNC_ABANDONED = Problem("sync-abandoned", "The initial full sync was interrupted, and the primary has not returned.")
-GUEST_RESTARTED = Problem("guest-restarted", "The guest has restarted as another domain or with another size.")
+GUEST_RESTARTED = Problem(
+    "guest-restarted", "The guest has restarted as another domain or with another size. A full sync follows."
+)
 UNKNOWN_SESSION = Problem("unknown-session", "The secondary does not have the earlier epochs of this session.")
 
 

@@ -56,7 +56,7 @@ class Decompressor:
             record = body
             fault = native.check_record(record, nr_pfns)
         if fault is not None:
-            raise DeltaBaseError(f"invalid compressed frame: {fault}")
+            raise DeltaBaseError(f"a compressed frame is invalid: {fault}")
         if key.digest(record) != payload.digest:
             raise DeltaBaseError("the decompressed pages differ from the primary's")
         return record

@@ -57,7 +57,7 @@ class ImageFiles:
             for path in (self.image, self.manifest):
                 path.unlink(missing_ok=True)
         except OSError as error:
-            log.error("Cannot remove the obsolete image %s: %s", self.image, error)
+            log.error("Cannot remove the obsolete image %s: %s. Remove it manually.", self.image, error)
 
 
 class SparseMemory:
@@ -109,7 +109,10 @@ class Image:
             fd = self._open(self.files) if self.files else os.memfd_create(f"checkpointd-{uuid}", os.MFD_CLOEXEC)
             self._memory = SparseMemory(fd, nr_pfns)
         except (OSError, ValueError, OverflowError, MemoryError) as error:
-            raise NoSpaceError(f"no space for a replica of {nr_pfns * PAGE_SIZE} bytes: {error}") from error
+            raise NoSpaceError(
+                f"There is no space for a replica of {nr_pfns * PAGE_SIZE} bytes: {error}. Free memory on the "
+                "secondary, or disk space with --replica-storage disk."
+            ) from error
         self.fd = self._memory.fd  # for the hypervisor: a file of nr_pfns pages
         self.address = self._memory.address  # of pfn 0, mapped here
 
@@ -170,7 +173,10 @@ class Image:
             try:
                 self._memory.reserve(offset, length)
             except OSError as error:
-                raise NoSpaceError(f"no space for {length} more bytes of the replica: {error.strerror}") from error
+                raise NoSpaceError(
+                    f"There is no space for {length} more bytes of the replica: {error.strerror}. Free memory on the "
+                    "secondary, or disk space with --replica-storage disk."
+                ) from error
             self._reserved.add(extent)
 
     def prefault(self, lists: Iterable[BytesLike]) -> None:
@@ -258,7 +264,11 @@ class Image:
 
 
 def _write_failed(error: OSError) -> Problem:
-    return Problem("image-write-failed", f"The replica's image could not be written to disk: {error.strerror}.")
+    return Problem(
+        "image-write-failed",
+        f"The replica's image could not be written to disk: {error.strerror}.",
+        "Check the free space of its file system, and the kernel log.",
+    )
 
 
 def apply_part(part: Part, address: int, nr_pfns: int, populated: native.Bitmap) -> None:
@@ -314,14 +324,17 @@ class Overlay:
         new = sum(memoryview(words).nbytes // WORD for words in words_with_memory(part))
         if not self._reserved.resize(before + new * PAGE_SIZE + sum(map(len, part[UNPOPULATED]))):
             raise NoSpaceError(
-                f"the pages of epoch {part.epoch} do not fit beside the replica: "
-                f"{self._budget.used} of {self._budget.limit} bytes of --receive-buffer are in use"
+                f"The pages of epoch {part.epoch} do not fit beside the replica: "
+                f"{self._budget.used} of {self._budget.limit} bytes of --receive-buffer are in use. If this recurs, "
+                "increase --receive-buffer."
             )
         try:
             self._allocate(part)
         except OSError as error:
             self._reserved.resize(before)
-            raise NoSpaceError(f"no memory for pages beside the replica: {error.strerror}") from error
+            raise NoSpaceError(
+                f"There is no memory for pages beside the replica: {error.strerror}. Free memory on the secondary."
+            ) from error
         apply_part(part, self._memory.address, self._nr_pfns, self._pages)
         self._unpopulated += [bytes(words) for words in part[UNPOPULATED]]
         # A page that was sent before is counted once.

@@ -120,7 +120,9 @@ class Replica(Image):
             try:
                 self._overlay = Overlay(self._uuid, self.nr_pfns, self._budget)
             except (OSError, MemoryError) as error:
-                raise NoSpaceError(f"no space for pre-copy parts beside the replica: {error}") from error
+                raise NoSpaceError(
+                    f"There is no space for pre-copy parts beside the replica: {error}. Free memory on the secondary."
+                ) from error
         self._overlay.take(part)
 
     def commit(self, part: Part, key: PageDigester) -> tuple[int, tuple[int, ...]]:
@@ -130,7 +132,10 @@ class Replica(Image):
         of another epoch was admitted since.
         """
         if part.epoch != self._current_epoch:
-            raise StateError(f"epoch {part.epoch} would be mixed with parts of epoch {self._current_epoch}")
+            raise StateError(
+                f"Internal error: epoch {part.epoch} would be mixed with parts of epoch {self._current_epoch}. Report "
+                "this as a bug."
+            )
         with self.lock:
             self.state = ReplicaState.TORN
             if self._overlay:
@@ -187,4 +192,6 @@ class Replica(Image):
             try:
                 self.files.manifest.unlink(missing_ok=True)
             except OSError as error:
-                raise NoSpaceError(f"{self.files.manifest} cannot be removed: {error.strerror}") from error
+                raise NoSpaceError(
+                    f"{self.files.manifest} cannot be removed: {error.strerror}. Check its file system."
+                ) from error

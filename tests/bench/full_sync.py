@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.lib import ffi, lib
+from checkpointd.bench.c_extension import ffi, lib
 from checkpointd.bench.results import Goal, compare
 from checkpointd.bench.runner import Size
 from tests.bench import sink

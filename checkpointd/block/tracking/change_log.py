@@ -303,7 +303,9 @@ class ChangeLog:
         try:
             yield
         except (ValueError, FileNotFoundError) as error:
-            log.warning("%s is invalid: %s. The next resync compares the entire disk", self._path, error)
+            log.warning(
+                "%s is invalid: %s. The next resync compares the entire disk. No action is needed.", self._path, error
+            )
 
 
 def _new(volume: Path) -> ChangeRecord:

@@ -63,7 +63,7 @@ def create(
             os.close(metadata)
         return dm.path_of(dm.number(name_of(device)))
     except OSError as error:
-        log.warning("cannot track writes to %s: %s. The next resync compares the entire disk", path, error)
+        log.warning("Cannot track writes to %s: %s. The next resync compares the entire disk.", path, error)
         change_log.remove()
         return volume
 
@@ -79,7 +79,9 @@ def remove(device: str) -> None:
         try:
             ChangeLog.of(era_file).stop(era_file)
         except OSError as error:
-            log.warning("cannot store the fingerprint of %s: %s", device, error)
+            log.warning(
+                "Cannot store the fingerprint of %s: %s. The next resync may compare the entire disk.", device, error
+            )
 
 
 def volume_below(device: str, table: dm.Table) -> dm.Device:

@@ -164,7 +164,8 @@ class EmbeddedDomain:
             self._connection = protocol.connect(Path(info.host.control))
         except OSError as error:
             raise HypervisorError(
-                f"Cannot connect to the host of domain {info.domid} (pid {info.host.pid}): {error}."
+                f"Cannot connect to the host of domain {info.domid} (pid {info.host.pid}): {error}. Check `checkpointd "
+                "guest list`."
             ) from error
         try:
             answer, descriptors = protocol.call(self._connection, {"op": "attach"})

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shlex
 from contextlib import suppress
 from pathlib import Path
 
@@ -94,9 +95,10 @@ def read_all(run_dir: Path | None = None) -> list[tuple[str, DomainInfo]]:
     return [(path.name, info) for path in sorted(everywhere.glob("*")) for info in read_domains(path)]
 
 
-def options_for(namespace: str, info: DomainInfo) -> str:
+def options_for(namespace: str, info: DomainInfo, *, by_name: bool = False) -> str:
     """Return the command line options that name this guest to `checkpointd primary` and the other commands."""
-    return f"--domid {info.domid}" + (f" --namespace {namespace}" if namespace != "primary" else "")
+    guest = shlex.quote(info.name) if by_name else f"--domid {info.domid}"
+    return guest + (f" --namespace {namespace}" if namespace != "primary" else "")
 
 
 def read_domains(namespace: Path) -> list[DomainInfo]:

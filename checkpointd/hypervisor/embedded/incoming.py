@@ -72,7 +72,11 @@ def check_can_start(namespace: Path) -> Problem | None:
             return None
         lines = (done.stderr.strip() or f"exit code {done.returncode}").splitlines()
         cause = next((line for line in reversed(lines) if "Error" in line), lines[-1])  # of a traceback
-    return Problem("guest-host-failed", f"The process that would run the guest after a failover cannot start: {cause}.")
+    return Problem(
+        "guest-host-failed",
+        f"The process that would run the guest after a failover cannot start: {cause}.",
+        "Check this host's free memory and its checkpointd installation.",
+    )
 
 
 class EmbeddedIncoming:

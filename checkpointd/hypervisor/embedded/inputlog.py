@@ -92,14 +92,21 @@ class InputLog:
                 magic, kind, port, step, address, length, data_crc, head_crc, zero = fields
                 sound = magic == _ENTRY_MAGIC and zlib.crc32(head[:_HEAD_CRC_AT]) == head_crc
                 if not sound or zero:
-                    raise StateError(f"{self.path}: no entry at byte {offset}: the file is damaged")
+                    raise StateError(
+                        f"{self.path} is damaged: no entry at byte {offset}. It cannot be replayed beyond that point."
+                    )
                 if length > DATA_MAX:
-                    raise StateError(f"{self.path}: an entry of {length} bytes at byte {offset}")
+                    raise StateError(
+                        f"{self.path} is damaged: an entry of {length} bytes at byte {offset} is invalid. It cannot be "
+                        "replayed beyond that point."
+                    )
                 data = file.read(length)
                 if len(data) < length:
                     return
                 if zlib.crc32(data) != data_crc:
-                    raise StateError(f"{self.path}: wrong data at byte {offset}: the file is damaged")
+                    raise StateError(
+                        f"{self.path} is damaged: wrong data at byte {offset}. It cannot be replayed beyond that point."
+                    )
                 yield InputEntry(step, kind, address, port, data)
                 offset += _ENTRY.size + length
 
@@ -117,12 +124,15 @@ def read(path: Path) -> InputLog:
         with path.open("rb") as file:
             head = file.read(_HEADER.size)
             if len(head) < _HEADER.size or head[:8] != MAGIC:
-                raise StateError(f"{path} is not an input log")
+                raise StateError(f"{path} is not an input log.")
             _, version, length, uuid, base, nr_pfns, crc, disk_blocks = _HEADER.unpack(head)
             name = file.read(length) if length <= DATA_MAX else b""
     except OSError as error:
-        raise StateError(f"{path}: cannot be read: {error.strerror}") from error
+        raise StateError(f"{path} cannot be read: {error.strerror}.") from error
     zeroed = _HEADER.pack(MAGIC, version, length, uuid, base, nr_pfns, 0, disk_blocks)
     if version != VERSION or zlib.crc32(zeroed + name) != crc:
-        raise StateError(f"{path}: the header of this input log is damaged or of another version")
+        raise StateError(
+            f"The header of the input log {path} is damaged or of another version. Replay it with the release that "
+            "wrote it."
+        )
     return InputLog(path, str(UUID(bytes=uuid)), base, nr_pfns, name.decode("ascii"), disk_blocks)

@@ -92,7 +92,8 @@ def call(connection: socket.socket, request: Message, descriptors: Sequence[int]
         answer = receive(connection)
     except TimeoutError:
         raise HypervisorError(
-            f"The guest's host did not answer {request['op']!r} in time. Check whether it is stopped or starved."
+            f"The guest's host did not answer {request['op']!r} in time. Check whether it is stopped or short of CPU "
+            "time."
         ) from None
     except OSError as error:
         raise HostLostError(f"The guest's host is gone: {error.strerror}.") from error

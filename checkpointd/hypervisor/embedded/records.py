@@ -45,8 +45,10 @@ class GuestContext:
                 found = tail[offset : offset + length]
             offset += (length + 7) // 8 * 8
         if offset != len(tail) or len(found) != _CONTEXT.size:
-            raise HypervisorError("the context is not that of an embedded guest: wrong records or lengths")
+            raise HypervisorError("The saved CPU context is not that of an embedded guest: wrong records or lengths.")
         magic, version, _, step, nr_pfns, uuid, program = _CONTEXT.unpack(found)
         if magic != b"CKEMBCTX" or version != 1:
-            raise HypervisorError("the context is not that of an embedded guest of this version")
+            raise HypervisorError(
+                "The saved CPU context is not that of an embedded guest of this version. Use the release that saved it."
+            )
         return cls(step, nr_pfns, str(UUID(bytes=uuid)), program.rstrip(b"\0").decode("ascii", "replace"))

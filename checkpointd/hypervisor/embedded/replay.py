@@ -90,7 +90,9 @@ class ReplayedGuest(Closing):
         """
         view = memoryview(image).cast("B")  # type: ignore[arg-type]  # any buffer; typing.Buffer is 3.12
         if len(view) < self.nr_pfns * PAGE_SIZE:
-            raise StateError(f"an image of {len(view)} bytes is too short for {self.nr_pfns} pages")
+            raise StateError(
+                f"An image of {len(view)} bytes is too short for {self.nr_pfns} pages. Use an image of this guest."
+            )
         bits = ffi.new("uint64_t[]", (self.nr_pfns + 63) // 64)
         lib.machine_compare(self._machine, ffi.from_buffer("uint8_t[]", view), bits)
         changed, mine = _bits(bytes(ffi.buffer(bits))), set(_bits(self.populated))
@@ -113,7 +115,10 @@ class ReplayedGuest(Closing):
         flight may have its old content or that of any of those writes.
         """
         if (size := volume.stat().st_size) != self.disk_blocks * BLOCK:
-            raise StateError(f"{volume} has {size} bytes, and the guest's disk {self.disk_blocks * BLOCK}")
+            raise StateError(
+                f"{volume} has {size} bytes, but the guest's disk has {self.disk_blocks * BLOCK}. Use a volume of this "
+                "guest."
+            )
         in_flight, zero = self.in_flight(), bytes(BLOCK)
         different = []
         with volume.open("rb") as file:
@@ -164,10 +169,12 @@ def replay(paths: Sequence[Path], until: int | None = None) -> ReplayedGuest:
     """
     logs = [inputlog.read(path) for path in paths]
     if not logs or logs[0].base_step != 0:
-        raise StateError("the first log must be that of the boot (base step 0)")
+        raise StateError("The first log must be that of the boot (base step 0). Pass the logs in chronological order.")
     for log in logs[1:]:
         if log.guest != logs[0].guest:
-            raise StateError(f"{log.path} is the log of another guest than {logs[0].path}")
+            raise StateError(
+                f"{log.path} is the log of another guest than {logs[0].path}. Pass the logs of one guest only."
+            )
     memory = _boot(logs[0])
     try:
         for log, following in zip(logs, [*logs[1:], None], strict=True):
@@ -205,12 +212,16 @@ def _boot(log: inputlog.InputLog) -> ReplayedGuest:
     finally:
         os.close(fd)
     if machine == ffi.NULL:
-        raise StateError(f"{log.path}: no memory for a guest of {log.nr_pfns} pages")
+        raise StateError(
+            f"Cannot replay {log.path}: no memory for a guest of {log.nr_pfns} pages. Free memory on this host."
+        )
     memory = ReplayedGuest(machine, log.disk_blocks)
     uuid = bytes.fromhex(log.uuid.replace("-", ""))
     if lib.guest_boot(machine, log.program.encode(), uuid, log.disk_blocks) != 0:
         memory.close()
-        raise StateError(f"{log.path}: this version does not know the program {log.program!r}")
+        raise StateError(
+            f"Cannot replay {log.path}: the program {log.program!r} is unknown. Use the release that wrote the log."
+        )
     return memory
 
 
@@ -222,7 +233,9 @@ def _run(memory: ReplayedGuest, log: inputlog.InputLog, until: int | None) -> No
         if until is not None and entry.step > until:
             break
         if entry.step <= memory.step:
-            raise StateError(f"{log.path}: step {entry.step} comes after step {memory.step}")
+            raise StateError(
+                f"Cannot replay {log.path}: step {entry.step} comes after step {memory.step}. The log is damaged."
+            )
         _tick(memory, entry.step - 1, log)
         memory._track_disk(entry.kind, entry.data)  # noqa: SLF001 - as above
         check(
@@ -235,4 +248,7 @@ def _run(memory: ReplayedGuest, log: inputlog.InputLog, until: int | None) -> No
 def _tick(memory: ReplayedGuest, until: int, log: inputlog.InputLog) -> None:
     """Run the guest up to step `until` without input. Raises StateError if its program takes no step without input."""
     if memory.step < until and lib.guest_ticks(memory._machine, until - memory.step) != 0:  # noqa: SLF001
-        raise StateError(f"{log.path}: no input for step {memory.step + 1}; asked for step {until}")
+        raise StateError(
+            f"Cannot replay {log.path} to step {until}: there is no input for step {memory.step + 1}. Choose an "
+            "earlier step."
+        )

@@ -62,7 +62,8 @@ def _request(info: DomainInfo, request: protocol.Message, timeout: float) -> pro
         connection = protocol.connect(Path(info.host.control), timeout)
     except OSError as error:
         raise HypervisorError(
-            f"Cannot connect to the host of domain {info.domid} (pid {info.host.pid}): {error}."
+            f"Cannot connect to the host of domain {info.domid} (pid {info.host.pid}): {error}. Check whether that "
+            "process is running."
         ) from error
     with closing(connection):
         return protocol.call(connection, request)[0]

@@ -121,7 +121,10 @@ class EmbeddedVolume:
         try:
             self._change_log.stop(self.era_file)
         except OSError as error:
-            log.warning("Cannot store the fingerprint of the guest's disk: %s.", error)
+            log.warning(
+                "Cannot store the fingerprint of the guest's disk: %s. The next resync may compare the entire disk.",
+                error,
+            )
 
     def close(self) -> None:
         """Close the descriptors that were not handed over. Idempotent."""

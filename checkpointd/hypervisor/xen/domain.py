@@ -322,7 +322,12 @@ class XenDomain:
         left += self._detach_network()
         self._detach_disks()
         for what in left:
-            log.error("Detaching from domain %d: cannot %s", self._info.domid, what)
+            log.error(
+                "Cleanup of domain %d is incomplete: cannot %s. Run `checkpointd recover --domid %d`.",
+                self._info.domid,
+                what,
+                self._info.domid,
+            )
         if not left:
             # Stop first: restarting the supervisor would rewrite the state file, which is removed next.
             self._supervisor.stop_heartbeats()
@@ -496,7 +501,11 @@ class XenDomain:
         try:
             disks.end()
         except HypervisorError as error:
-            log.error("Detaching from domain %d: %s", self._info.domid, error)
+            log.error(
+                "Cleanup of domain %d is incomplete. %s Check `dmsetup status` and the kernel log.",
+                self._info.domid,
+                error,
+            )
 
     def _end_p2m(self, domain: Any) -> int:
         """Stop monitoring the p2m. If that fails, destroy the ioreq server directly: a vCPU may be blocked on it, and

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.native import redirect
+from checkpointd.native import bpf_redirect
 from checkpointd.net.rtnetlink import EGRESS, INGRESS, Netlink
 from tests.support.rigs.network import Network
 
@@ -29,7 +29,7 @@ def link(net: Network, name: str) -> dict[str, Any]:
 
 
 def put(netlink: Netlink, index: int, parent: int, pref: int, name: str) -> None:
-    program = redirect.pass_program()
+    program = bpf_redirect.pass_program()
     netlink.put_program(index, parent, pref, program, name)
     os.close(program)
 

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.native import redirect
+from checkpointd.native import bpf_redirect
 from checkpointd.net import tc
 from checkpointd.net.rtnetlink import EGRESS, INGRESS, Netlink
 from checkpointd.net.tc import Filter
@@ -135,7 +135,7 @@ def test_filter_name_shows_its_target(net: Network) -> None:
 def test_foreign_filters_are_preserved(net: Network, qdisc: str, side: str) -> None:
     net.dom0.tc(f"qdisc add dev vif1.0 {qdisc}")
     with Netlink() as netlink:
-        program = redirect.pass_program()
+        program = bpf_redirect.pass_program()
         netlink.put_program(vif(), {"ingress": INGRESS, "egress": EGRESS}[side], 7, program, "theirs")
         os.close(program)
     before = net.dom0.tc(f"filter show dev vif1.0 {side}")
@@ -163,9 +163,9 @@ def test_rejected_program_raises_kernel_error(monkeypatch: pytest.MonkeyPatch) -
         def ck_redirect_pass(log: object, size: int) -> int:
             return -errno.EACCES
 
-    monkeypatch.setattr(redirect, "lib", Full)
+    monkeypatch.setattr(bpf_redirect, "lib", Full)
     with pytest.raises(PermissionError, match="rejected an eBPF program: Permission denied"):
-        redirect.pass_program()
+        bpf_redirect.pass_program()
 
 
 def test_tap_queue_overflow_is_counted(net: Network, guest: socket.socket) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from checkpointd.block import stall
-from checkpointd.secondary.disk import freeze, monitor
+from checkpointd.secondary.disk import monitor, snapshot_freeze
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.errors import StateError, VolumeError
@@ -42,8 +42,8 @@ def volume(tmp_path: Path) -> Path:
 @pytest.fixture
 def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryLab]:
     monkeypatch.setattr(monitor, "INTERVAL_NS", 10_000_000)
-    monkeypatch.setattr(freeze, "LEASE_NS", NEVER_NS)
-    monkeypatch.setattr(freeze, "START_TIMEOUT", 600)
+    monkeypatch.setattr(snapshot_freeze, "LEASE_NS", NEVER_NS)
+    monkeypatch.setattr(snapshot_freeze, "START_TIMEOUT", 600)
     with lab_in(volume.parent) as lab:
         yield lab
 
@@ -241,7 +241,7 @@ def test_storage_hangs_with_full_journal_releases_the_primary(
 class Backup:
     """A client of `disk freeze`."""
 
-    def __init__(self, lab: SecondaryLab, timeout_ns: int = freeze.MAX_TIMEOUT_NS) -> None:
+    def __init__(self, lab: SecondaryLab, timeout_ns: int = snapshot_freeze.MAX_TIMEOUT_NS) -> None:
         self._orders = lab.secondary.service.disk_commands()
         self.frozen = self._orders["freeze"](INFO.uuid, timeout_ns)
 
@@ -270,8 +270,8 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
     lab.restart_secondary(disk_journal=MIB)
     engine = protect(lab)
     if cause == "renew":
-        monkeypatch.setattr(freeze, "LEASE_NS", 0)
-    backup = Backup(lab, 1 if cause == "timeout" else freeze.MAX_TIMEOUT_NS)
+        monkeypatch.setattr(snapshot_freeze, "LEASE_NS", 0)
+    backup = Backup(lab, 1 if cause == "timeout" else snapshot_freeze.MAX_TIMEOUT_NS)
     commit(engine, 3, written(0, 0, Y * 1024, 3))
     if cause == "journal":
         commit(engine, 4, written(0, MIB, Y * 1024, 4))

@@ -197,7 +197,8 @@ def test_malformed_messages_do_not_affect_other_sessions(
             bare.send_multipart(parts)
         until(lambda: len(rig.secondary.errors) == len(BROKEN), "all faults")
     assert [record.getMessage() for record in caplog.records if "Malformed" in record.getMessage()] == [
-        f"{rig.secondary.errors[0][0]}: Malformed message: header has 0 bytes, not 64. Its session is closed."
+        f"Closed the session of {rig.secondary.errors[0][0]}. Malformed message: header has 0 bytes, not 64. Check "
+        "that both hosts run the same release; if they do, report this as a bug."
     ]
     assert {peer.key for peer, _ in rig.secondary.errors} == {keys.public}
     assert rig.secondary.server.bad_frames[keys.public] == len(BROKEN)

@@ -15,9 +15,9 @@ import pytest
 
 from checkpointd.bench import report, xl_remus
 from checkpointd.bench.baselines import PlainCopies, scattered
+from checkpointd.bench.c_extension import ffi
 from checkpointd.bench.engine import BenchError
 from checkpointd.bench.host_info import host_info
-from checkpointd.bench.lib import ffi
 from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave, repeating
 from checkpointd.cli.main import main
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, XenDomainOps

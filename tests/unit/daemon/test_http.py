@@ -138,7 +138,10 @@ def test_expected_error_is_logged_without_traceback(
     daemon.error = DaemonError("/run/checkpointd cannot be read")
     assert get(server, "/readyz")[0] == 500
     (record,) = caplog.records
-    assert record.getMessage() == "HTTP /readyz failed: /run/checkpointd cannot be read"
+    assert (
+        record.getMessage()
+        == "The HTTP request for /readyz failed, which affects only monitoring: /run/checkpointd cannot be read"
+    )
     assert not record.exc_info
 
 

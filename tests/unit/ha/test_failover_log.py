@@ -146,7 +146,7 @@ def test_advance_store_error_is_logged_not_raised(
     failovers.begin(RECORD)
     monkeypatch.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
     failovers.advance(UUID, FailoverPhase.SEALED)
-    assert "cannot store the failover phase sealed" in caplog.text
+    assert "Cannot store the failover phase sealed" in caplog.text
 
 
 class StubHypervisor:

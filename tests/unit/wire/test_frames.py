@@ -251,4 +251,8 @@ def test_part_end_invalid_payload_names_field(field: str, payload: bytes) -> Non
 
 def test_frame_error_survives_pickling() -> None:
     error = pickle.loads(pickle.dumps(FrameError("term", "is wrong")))
-    assert (error.field, str(error)) == ("term", "Malformed message: term is wrong.")
+    assert (error.field, str(error)) == (
+        "term",
+        "Malformed message: term is wrong. Check that both hosts run the same release; if they do, report this as a "
+        "bug.",
+    )

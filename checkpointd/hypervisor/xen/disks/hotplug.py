@@ -257,7 +257,9 @@ def _run(*command: str) -> list[str]:
     except OSError as error:
         raise HypervisorError(f"Cannot run {command[0]}: {error.strerror}. Install it.") from error
     except subprocess.TimeoutExpired:
-        raise HypervisorError(f"`{' '.join(command)}` timed out after {TIMEOUT:g} s.") from None
+        raise HypervisorError(
+            f"`{' '.join(command)}` timed out after {TIMEOUT:g} s. Check the kernel log for hung storage."
+        ) from None
     if done.returncode:
         raise HypervisorError(f"`{' '.join(command)}` failed: {done.stderr.strip() or done.returncode}")
     return done.stdout.splitlines()

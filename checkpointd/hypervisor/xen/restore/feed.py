@@ -188,7 +188,8 @@ class Feed:
                 behind, replica.changed = replica.changed, native.Bitmap(replica.nr_pfns)
             if self.epoch is not None and size > most:
                 raise HypervisorError(
-                    f"The guest's memory changes faster than xl receives it: one epoch has grown to {size >> 20} MiB."
+                    f"The guest's memory changes faster than xl receives it: one epoch has grown to {size >> 20} MiB. "
+                    "If this recurs, give this host's dom0 more CPU time, or increase --interval on the primary."
                 )
         self.receiver.feed(context)
         failpoints.point("xl.before-seal")

@@ -487,7 +487,10 @@ def write_atomically(pipe: int, data: BytesLike) -> None:
                 f"holds {capacity}. Run the secondary as root, or raise the sysctl fs.pipe-user-pages-soft."
             )
         if os.write(sink, data) < len(data):
-            raise HypervisorError(f"The kernel has no memory to buffer the final {len(data)} bytes of an epoch.")
+            raise HypervisorError(
+                f"The kernel has no memory to buffer the final {len(data)} bytes of an epoch. Free memory in this "
+                "host's dom0."
+            )
         moved = os.splice(source, pipe, len(data))
         assert moved == len(data), "the pipe is large enough"
     finally:

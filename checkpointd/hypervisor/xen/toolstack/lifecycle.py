@@ -255,7 +255,9 @@ def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIME
         except OSError as error:
             raise HypervisorError(f"Cannot run `{words}`: {error.strerror}.") from error
         except subprocess.TimeoutExpired:
-            raise HypervisorError(f"`{words}` timed out after {limit:g} s.") from None
+            raise HypervisorError(
+                f"`{words}` timed out after {limit:g} s. Check `xl list` and the logs in /var/log/xen."
+            ) from None
         if done.returncode:
             cause = _read(errors).strip() or f"exit code {done.returncode}"
             raise HypervisorError(f"`{words}` failed: {cause.removesuffix('.')}.")

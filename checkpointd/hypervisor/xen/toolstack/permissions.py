@@ -93,13 +93,13 @@ def require_allowed(config: str, allowed: Sequence[str], replicated: Collection[
         settings = dict.fromkeys(privileged_settings(config, replicated))
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise HypervisorError(
-            f"the guest's configuration is not valid libxl JSON ({error}), so the secondary does not pass it to xl. "
-            "Compare `xl list -l` on the primary"
+            f"The guest's configuration is not valid libxl JSON ({error}), so the secondary does not pass it to xl. "
+            "Check the output of `xl list -l` on the primary."
         ) from error
     denied = [setting for setting in settings if not any(_matches(setting, pattern) for pattern in allowed)]
     if denied:
         raise HypervisorError(
-            "the guest's configuration would make the secondary execute or write something as root that is not "
+            "The guest's configuration would make the secondary execute or write something as root that is not "
             "allowed there. Change the guest, or add these patterns to allow-guest-settings under [secondary] in its "
             f"/etc/checkpointd.toml and restart it: {shlex.join(glob.escape(setting) for setting in denied)}"
         )

@@ -74,7 +74,7 @@ class Libxl:
     @staticmethod
     def _do(what: str, rc: int) -> None:
         if rc:
-            raise HypervisorError(f"libxl failed to {what} (error {rc}).")
+            raise HypervisorError(f"libxl failed to {what} (error {rc}). See the logs in /var/log/xen.")
 
 
 def new_domain_config(config: str) -> str:

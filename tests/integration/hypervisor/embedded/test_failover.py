@@ -247,8 +247,8 @@ def test_guest_command_lists_resumes_and_destroys_promoted_guest(
     assert guest("list", "--namespace", "secondary").splitlines() == [
         f"domain 4 (web) in secondary, started by a failover in term 2, UUID {info.uuid}",
         "  paused, not protected",
-        "  if it has failed over: checkpointd guest destroy --domid 4 --namespace secondary",
-        "  otherwise: checkpointd guest resume --domid 4 --namespace secondary",
+        "  if it has failed over: checkpointd guest destroy web --namespace secondary",
+        "  otherwise: checkpointd guest resume web --namespace secondary",
     ]
     copy = primary.guest(domid=6, uuid=info.uuid)
     guest("resume", "--domid", "4", code=DomainBusyError.exit_code)  # only one copy of a guest may run
@@ -256,7 +256,7 @@ def test_guest_command_lists_resumes_and_destroys_promoted_guest(
     guest("resume", "--domid", "4")
     toolstack.destroy(copy)
     wait_exit(copy.host.pid)
-    protect = "  to protect it: checkpointd primary --domid 4 --namespace secondary"
+    protect = "  to protect it: checkpointd primary web --namespace secondary"
     assert guest("list").splitlines()[-2:] == ["  running, not protected", protect]
     wait_step(started, image.step + 1)
     transports.append(UdpTransport(str(info.config["address"])))

@@ -208,7 +208,7 @@ def test_replay_refuses_mismatched_logs(tmp_path: Path) -> None:
 
 
 def test_replay_refuses_unknown_program(tmp_path: Path) -> None:
-    with pytest.raises(StateError, match="does not know"):
+    with pytest.raises(StateError, match=r"the program .* is unknown"):
         replay([write_log(tmp_path / "log", [], program="quake")])
 
 

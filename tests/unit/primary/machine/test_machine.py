@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.fencing.windows import FenceWindows
+from checkpointd.ha.fencing.time_slots import FenceWindows
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
@@ -221,6 +221,7 @@ def test_engine_after_fencing_starts_unprotected_and_accepts_new_secondary() -> 
         e.DiscardInFlight,
         e.NewSession,
     ]
+    assert machine.reason == problems.WAITING_FOR_PEER, "the first session is not a restart of the secondary"
     steps = machine.handle(e.HelloAcked(same_process=True, has_image=False, has_replica=False), 0)
     assert kinds(steps)[:2] == [e.DiscardInFlight, e.StartFullSync]
 

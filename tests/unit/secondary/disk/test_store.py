@@ -26,8 +26,8 @@ from checkpointd.secondary.disk import (
     make_journal,
 )
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
+from checkpointd.secondary.disk.merge_writes import RUN, Extent, WriteSet
 from checkpointd.secondary.disk.undo import UndoLog
-from checkpointd.secondary.disk.writes import RUN, Extent, WriteSet
 from checkpointd.util.domain import DISKS_MAX
 from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import PACKED_MAX

@@ -428,7 +428,10 @@ def test_image_writeback_error_is_reported_and_image_removed(
     assert sync() is None
     monkeypatch.undo()  # the kernel reports it once
     for _ in range(2):
-        assert str(sync()) == "The replica's image could not be written to disk: No space left on device."
+        assert str(sync()) == (
+            "The replica's image could not be written to disk: No space left on device. "
+            "Check the free space of its file system, and the kernel log."
+        )
     replica.close()
     assert list(tmp_path.iterdir()) == [], "the next process must not reuse it"
 

@@ -95,7 +95,9 @@ class VolumeFreezer:
         freeze.version = disks.version  # first, so that a resync that starts now is detected
         status = disks.status()
         if status is None or disks.synced is None:
-            return Problem("no-consistent-replica", "The secondary has no consistent replica open on them.")
+            return Problem(
+                "no-consistent-replica", "They do not hold a consistent replica yet. Wait until the guest is protected."
+            )
         return {"token": freeze.token, "epoch": status.epoch, "time": status.time}
 
     def renew(self, token: str) -> None:

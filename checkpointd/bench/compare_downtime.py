@@ -37,7 +37,7 @@ def run(target: Target, size: Size, host: HostInfo) -> Iterator[Measurement]:
     epochs, rounds = EPOCHS[size]
     with measured(target) as guest:
         if guest.info.hypervisor != "xen":
-            raise BenchError("`xl remus` needs a Xen guest. Run this in the dom0 of a Xen host")
+            raise BenchError("`xl remus` needs a Xen guest. Run this in the dom0 of a Xen host.")
         from checkpointd.bench.xl_remus import DowntimeProbe  # loads Xen's libraries
 
         stops = DowntimeProbe(guest.info.domid)
