@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.block import dm, dm_log
 from checkpointd.block.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
 from checkpointd.block.nbd_device import MARGIN
-from checkpointd.block.nbd_server import NbdServer, WriteLogClient
+from checkpointd.block.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
 from checkpointd.block.stall import DeviceProgress
 from checkpointd.block.tracking import dm_era
 from checkpointd.native.write_log import REGION_BYTES
@@ -43,7 +43,8 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL: Final = 0.2  # s; the kernel signals mirror errors, but a deleted write log is found only by polling
 COPY_POLL_INTERVAL: Final = 0.01  # s; the kernel copies a few MiB in this time, and then waits for the next regions
 RING_SHARE: Final = 4  # a copy step fills a quarter of the ring, and starts only while no more than that is in use
-SERVER_TIMEOUT: Final = 30.0  # s; a supervisor starts the NBD server within a second, unless it hangs
+# s; unless it hangs, a supervisor starts the NBD server or records an error in less, even if it must wait for the lock.
+SERVER_TIMEOUT: Final = LOCK_TIMEOUT + 10.0
 RESTART_TIMEOUT: Final = 120.0  # s; a new supervisor starts in half a minute even on an overloaded host
 
 WRITE_LOG_DELETED: Final = Problem(
@@ -67,7 +68,8 @@ class MirroredDisks:
         tables do not change until watch(). Raises HypervisorError.
 
         `on_problem` is called on another thread when a disk can no longer be protected. `restart_supervisor` is called
-        on any thread when the supervisor appears to hang.
+        on any thread, and only if the supervisor is stopped or hung: until its successor is ready, no process would
+        recover the guest or notify the secondary if this one died.
         """
         self._server = NbdServer(run_dir, info.uuid)
         self._on_problem = on_problem
@@ -210,10 +212,11 @@ class MirroredDisks:
             if disk.machine.state is MirrorState.FAILED is not was:
                 self._on_problem(disk.failure)
             detached |= disk.machine.state is MirrorState.LINEAR is not was
-        if detached and not self._orphaned:  # the kernel timed out, so the supervisor has not provided a working server
+        if detached and not self._orphaned:  # the server has failed. _nbd_devices() detects a supervisor that hangs
             with contextlib.suppress(OSError):
                 self._server.kill()
-            self._restart_supervisor()
+                if self._server.is_supervisor_stopped():
+                    self._restart_supervisor()
         self._publish_progress()
 
     def _publish_progress(self) -> None:

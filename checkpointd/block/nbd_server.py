@@ -125,6 +125,15 @@ class NbdServer:
         grace = RESTART_GRACE if self.configured and self.is_superseded() else 0.0
         return _retry(lambda: self.state() is ServerState.RUNNING, grace)
 
+    def is_supervisor_stopped(self) -> bool:
+        """Return whether the guest's newest supervisor is stopped by a signal or a debugger."""
+        pid = self._supervisor_pid()
+        return pid is not None and proc.is_stopped(pid)
+
+    def mirrors(self) -> list[str]:
+        """Return the devices of the guest's disks that are mirrored."""
+        return [name for name in self._disk_devices() if dm.kind(name) == "mirror"]
+
     def mirror_failed(self) -> bool:
         """Return whether a mirror of the guest's disks has had an error, so that the kernel blocks writes."""
         return any(status and status.devices != HEALTHY for status in map(dm.mirror, self._disk_devices()))
@@ -157,7 +166,7 @@ class NbdServer:
         """Put the guest's disks directly on their volumes, and return the devices that were mirrored. Writes are not
         recorded afterwards, so a resync follows.
         """
-        mirrors = [name for name in self._disk_devices() if dm.kind(name) == "mirror"]
+        mirrors = self.mirrors()
         if not mirrors:
             return []
         failure = None
@@ -209,6 +218,13 @@ class NbdServer:
     def _disk_devices(self) -> list[str]:
         return dm.names(dm.device_name(self.uuid, ""))
 
+    def _supervisor_pid(self) -> int | None:
+        """Return the pid of the guest's newest supervisor; None: it has exited, or there was none."""
+        with suppress(FileNotFoundError, codec.CodecError):
+            newest = codec.loads(HostIdentity, (self.directory / _SUPERVISOR).read_bytes(), lenient=True)
+            return newest.pid if proc.start_time(newest.pid) == newest.start_time else None
+        return None
+
     # ------------------------------------------------------------ for a supervisor
 
     def register_supervisor(self) -> None:
@@ -220,25 +236,23 @@ class NbdServer:
 
     def is_superseded(self) -> bool:
         """Return whether the guest's newest supervisor is another process, and is running."""
-        with suppress(FileNotFoundError, codec.CodecError):
-            newest = codec.loads(HostIdentity, (self.directory / _SUPERVISOR).read_bytes(), lenient=True)
-            return newest.pid != os.getpid() and proc.start_time(newest.pid) == newest.start_time
-        return False
+        return self._supervisor_pid() not in (None, os.getpid())
 
     def start(self, on_fork: Callable[[int], object]) -> None:
         """Start a server as a child of this process, unless there is one or the write log was removed. `on_fork` gets
         its pid, even if the start then fails. Also raises NativeError.
         """
-        with self._control_lock(killable=True):
-            if not self.configured or self.state() is not ServerState.ABSENT:
-                return
-            if self.record():
-                log.warning("Restarting the NBD server of guest %s. Disk writes wait until it is ready.", self.uuid)
-            for name in (_SERVER, _ERROR):
-                (self.directory / name).unlink(missing_ok=True)
+        with ExitStack() as lock:
             try:
+                lock.enter_context(self._control_lock(killable=True))
+                if not self.configured or self.state() is not ServerState.ABSENT:
+                    return
+                if self.record():
+                    log.warning("Restarting the NBD server of guest %s. Disk writes wait until it is ready.", self.uuid)
+                for name in (_SERVER, _ERROR):
+                    (self.directory / name).unlink(missing_ok=True)
                 self._start(on_fork)
-            except Exception as error:
+            except Exception as error:  # also a lock timeout: without an error, the engine assumes that this one hangs
                 with suppress(OSError):
                     self._write(_ERROR, str(error).encode())
                 raise

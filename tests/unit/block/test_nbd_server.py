@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import signal
 import subprocess
@@ -10,10 +11,11 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block import nbd_server
+from checkpointd.block import mirror, nbd_server
 from checkpointd.block.nbd_device import MARGIN
 from checkpointd.block.nbd_server import RING_BYTES, NbdServer, WriteLogClient, detach_unserved, fork_server
 from checkpointd.native.library import lib
@@ -190,7 +192,7 @@ def test_supervisor_and_server_killed_with_engine_running_are_replaced(host: Hos
 def test_supervisor_that_is_slow_to_die_is_replaced_at_detach(
     host: HostWithDisks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A failed mirror makes the engine kill its supervisor, and the engine may detach before that has exited."""
+    """The engine kills a supervisor that hangs, and may detach before that has exited."""
     host.start_engine()
     with monkeypatch.context() as patch:
         patch.setattr(subprocess.Popen, "kill", lambda process: process.send_signal(signal.SIGSTOP))
@@ -208,6 +210,18 @@ def test_engine_failure_with_dead_supervisor_starts_a_new_one(host: HostWithDisk
     host.send(engine, "fail")
     until(host.recovered, "recovery of the guest")
     host.adopt_supervisor()
+
+
+def test_supervisor_whose_engine_monitor_fails_exits_and_leaves_server(host: HostWithDisks) -> None:
+    """While the process exists, `recover` and the next engine rely on it to resume a late suspend."""
+    engine = host.engine()
+    host.open_log()
+    server = host.wait_nbd_pid()
+    host.domain.set("ended", "not an EndReason")  # the supervisor's next query raises ValueError
+    host.kill(engine.pid)
+    host.wait_gone(host.supervisors[0])
+    assert host.nbd_pid() == server
+    assert host.kernel.devices[0].ask(FLUSH) == (0, b"")
 
 
 def test_recover_detaches_only_if_no_supervisor_restarts_the_server(
@@ -363,6 +377,21 @@ def test_failed_start_is_reported_to_the_engine_and_ends_the_supervisor_after_it
     host.detach()
     host.wait_gone(host.supervisors[0])
     assert not host.nbd.configured
+
+
+def test_start_that_times_out_on_control_lock_is_reported_to_the_engine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the engine would kill a healthy supervisor because another process hangs."""
+    assert mirror.SERVER_TIMEOUT > nbd_server.LOCK_TIMEOUT
+    monkeypatch.setattr(nbd_server, "LOCK_TIMEOUT", 0.0)
+    server = NbdServer(tmp_path, UUID, Mock(find=lambda _: {}))
+    with WriteLogClient(server, DISKS) as client, server.open_file("control.lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(HypervisorError, match="has locked the write log"):
+            server.start(print)
+        with pytest.raises(HypervisorError, match=r"did not start.*has locked the write log"):
+            client.wait_for_server(TIMEOUT)
 
 
 @pytest.mark.parametrize("how", ["remove", "SIGTERM"])

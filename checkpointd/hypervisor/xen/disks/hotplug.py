@@ -128,6 +128,19 @@ def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
         return  # the boot loader used the guest's own device
     if not _is_protected(device, state_dir, run_dir) and _exists(device):
         dm_era.remove(device)
+        if (uuid := dm.guest_of(device)) != _BOOT:
+            _remove_unused_server(uuid, state_dir, run_dir)
+
+
+def _remove_unused_server(uuid: str, state_dir: Path, run_dir: Path) -> None:
+    """Remove a guest's NBD server and write log if neither an engine nor a mirror uses them. The supervisor then exits.
+    An engine leaves them without a mirror if it stops before its first session, or after the mirror was detached.
+    """
+    from checkpointd.block.nbd_server import NbdServer  # imported late: it loads compiled code
+
+    server = NbdServer(run_dir, uuid)
+    if server.configured and not has_primary(state_dir, uuid) and not server.mirrors():
+        server.remove()
 
 
 def _boot_device(disk: str, target: str, root: Path) -> str:

@@ -375,7 +375,6 @@ def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None, device
 def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevices | None) -> int:
     engine = HostIdentity(boot_id(), args.engine, args.started)
     nbd = NbdMonitor(NbdServer(args.run_dir, args.uuid, devices)) if args.disks else None
-    code = 0
     with contextlib.ExitStack() as stack:  # closed before nbd.finish(): unread xenstore events would accumulate
         context = new_context()
         stack.callback(context.term)
@@ -399,11 +398,12 @@ def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevi
             log.exception(
                 "The supervisor of domain %d failed. Run `checkpointd recover` if the guest hangs.", args.domid
             )
-            code = 1
-    # After a failure, a running engine starts a new supervisor. Otherwise the guest's disks depend on this one.
-    if nbd is not None and not (code and engine_state.is_running(engine)):
+            # Exit even with disks: while this process exists, the engine and `recover` rely on it to resume the guest.
+            # The NBD server keeps running, and the next supervisor adopts it.
+            return 1
+    if nbd is not None:
         nbd.finish(lambda: monitor.terminating)
-    return code
+    return 0
 
 
 if __name__ == "__main__":

@@ -89,7 +89,7 @@ class SupervisorHandle:
         return process.pid
 
     def restart(self) -> None:
-        """Kill a supervisor that is suspected to hang. The heartbeat thread starts a new one. Thread-safe."""
+        """Kill a supervisor that is stopped or hung. The heartbeat thread starts a new one. Thread-safe."""
         with self._lock:
             if self._process is not None and not self._stopped.is_set():
                 self._process.kill()

@@ -283,9 +283,10 @@ def test_server_that_cannot_restart_is_detached_and_disk_is_resynced(guest: Gues
             until(lambda: guest.disks.write_log.lost, "a lost write log")
             until(lambda: dm.kind(DEVICE) == "linear", "a detached mirror")
             time.sleep(0.3)  # unrecorded writes
-        guest.wait_for_new_supervisor()
+        guest.host.wait_nbd_pid()
         assert guest.copy() >= SIZE
     guest.require_equal()
+    assert len(guest.host.supervisors) == 1, "a healthy supervisor was replaced"
 
 
 @short_dead_timeout

@@ -6,7 +6,7 @@ import fcntl
 import os
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -180,6 +180,25 @@ def test_remove_without_engine_also_removes_nbd_server(dom0: Dom0, monkeypatch: 
     dom0.remove()
     assert removed == [dom0.run_dir / "write-log" / WEB]
     assert not dom0.mapper.devices
+
+
+@pytest.mark.parametrize("user", [None, "engine", "mirror of another disk"])
+def test_remove_unmirrored_disk_removes_nbd_server_unless_in_use(
+    dom0: Dom0, monkeypatch: pytest.MonkeyPatch, user: str | None
+) -> None:
+    """An engine starts the server before its first session mirrors the disks, and restarts it after a detach."""
+    removed: list[str] = []
+    monkeypatch.setattr(NbdServer, "remove", lambda server: removed.append(server.uuid))
+    monkeypatch.setattr(NbdServer, "configured", True)
+    monkeypatch.setattr(dm, "names", lambda _: [*dom0.mapper.devices])
+    monkeypatch.setattr(dm, "kind", dom0.mapper.kind)
+    dom0.add()
+    if user == "mirror of another disk":
+        dom0.mapper.devices[f"ckpt-{WEB}-xvdb"] = "mirror", "other"
+    with closing(DaemonLock(dom0.state_dir, WEB)) if user == "engine" else nullcontext():
+        dom0.remove()
+    assert removed == ([] if user else [WEB])
+    assert DEVICE not in dom0.mapper.devices
 
 
 def test_add_replaces_device_of_earlier_domain(dom0: Dom0) -> None:
