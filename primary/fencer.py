@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import ROUND_TRIPS_LOST
 from checkpointd.ha.fencing.command import CommandFence, check_executable, fence_environment
-from checkpointd.ha.fencing.time_slots import FenceWindows
+from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.peer_fencing import FenceSchedule

@@ -21,7 +21,7 @@ from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.primary.machine.exit_status import NextAction
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import (
     DomainBusyError,
     HypervisorError,

@@ -40,7 +40,7 @@ from checkpointd.wire import messages
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.block.stall import Stall
+    from checkpointd.block.io_stall import Stall
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.ha.fencing.base import Fence

@@ -8,7 +8,7 @@ import threading
 from typing import TYPE_CHECKING, NoReturn
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
 from checkpointd.util.proc import is_this_boot
 

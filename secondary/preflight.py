@@ -19,7 +19,7 @@ from checkpointd.secondary.guest.context import ReplicaFacts
 from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.replica import DISK_RESERVE
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError, HypervisorError, SplitBrainError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import CheckReply, FenceStatus, hex_words

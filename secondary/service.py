@@ -32,7 +32,7 @@ from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.worker import ReplicaWorker
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError, StateError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.proc import identify

@@ -23,7 +23,7 @@ from checkpointd.primary.main import lock_guest
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.store import DiskError, DiskFailedError
 from checkpointd.util import selector
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import OwnershipError, UsageError, VolumeError
 
 if TYPE_CHECKING:

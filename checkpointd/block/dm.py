@@ -97,8 +97,8 @@ def linear(size: int, volume: Device) -> Table:
 
 def mirrored(size: int, volume: Device, second: Device, region: int, log: Device | None, offset: int = 0) -> Table:
     """Return the table that mirrors a volume to a second device. `region`: bytes that the kernel copies at a time.
-    `log`: lists the regions to copy (dm_log.py); None: the devices are in sync. `offset`: where the disk starts on the
-    second device, in bytes.
+    `log`: lists the regions to copy (dm_mirror_log.py); None: the devices are in sync. `offset`: where the disk starts
+    on the second device, in bytes.
 
     With `handle_errors`, the kernel blocks writes that have failed on one device until another table is loaded.
     """

@@ -18,11 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block import dm, dm_log
+from checkpointd.block import dm, dm_mirror_log
+from checkpointd.block.io_stall import DeviceProgress
 from checkpointd.block.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
 from checkpointd.block.nbd_device import MARGIN
 from checkpointd.block.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
-from checkpointd.block.stall import DeviceProgress
 from checkpointd.block.tracking import dm_era
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.util.errors import HypervisorError
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from checkpointd.block.dm import Device
-    from checkpointd.block.stall import Stall
+    from checkpointd.block.io_stall import Stall
     from checkpointd.block.tracking.tracker import Tracker
     from checkpointd.native.write_log import WriteLog
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
 
 log = logging.getLogger(__name__)
 
@@ -376,7 +376,7 @@ class _Disk:
         some, rest = self._pending[:count], self._pending[count:]
         # Until a region is copied, the kernel writes to the volume alone there. The next engine must resync it.
         self._write_log.mark(self._number, some)
-        with dm_log.device(dm_log.render(-(-self._size // REGION_BYTES), some)) as sync_log:
+        with dm_mirror_log.device(dm_mirror_log.render(-(-self._size // REGION_BYTES), some)) as sync_log:
             self._load_mirror(sync_log)
         self._submitted, self._pending = some, rest
 

@@ -43,7 +43,7 @@ from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 from checkpointd.util import codec, proc
 from checkpointd.util.closing import Closing
-from checkpointd.util.domain import HostIdentity
+from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import HypervisorError, NativeError
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.spawn import lock_memory

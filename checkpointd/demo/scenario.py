@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.hypervisor.embedded.kv import LoadReport
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
 
 DOMID = 4
 DISK = "8MiB"

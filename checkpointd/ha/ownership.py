@@ -20,7 +20,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain import GENERATIONS_MAX
+from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from checkpointd.block.tracking.change_log import modified_offline
 from checkpointd.ha import arbiter
 from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
 from checkpointd.util.problem import Problem
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
 
 CONNECT_TIMEOUT: Final = 3.0  # s; a host that is reachable accepts or refuses within one round trip
 REPLY_TIMEOUT: Final = 5.0  # s; the secondary reads one file and lists its domains

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 # Re-exported for the users of this interface.
-from checkpointd.util.domain import DomainInfo as DomainInfo  # noqa: TC001
-from checkpointd.util.domain import EndReason as EndReason  # noqa: TC001
-from checkpointd.util.domain import HostIdentity as HostIdentity  # noqa: TC001
+from checkpointd.util.domain_info import DomainInfo as DomainInfo  # noqa: TC001
+from checkpointd.util.domain_info import EndReason as EndReason  # noqa: TC001
+from checkpointd.util.domain_info import HostIdentity as HostIdentity  # noqa: TC001
 from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.block.stall import Stall
+    from checkpointd.block.io_stall import Stall
     from checkpointd.block.tracking.tracker import Tracker
     from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.ha.failover_log import FailoverLog

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
-from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError
 
 _MEMINFO: Final = Path("/proc/meminfo")

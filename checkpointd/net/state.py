@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from checkpointd.util import codec
-from checkpointd.util.domain import HostIdentity
+from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
 

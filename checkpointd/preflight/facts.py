@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.domain_info import CpuPolicy
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo

@@ -32,7 +32,7 @@ from checkpointd.preflight.client import TIMEOUT, query_secondary
 from checkpointd.preflight.facts import DomainFacts, EngineFacts, Facts, PrimaryConfig
 from checkpointd.primary import main
 from checkpointd.util import codec
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from checkpointd.preflight.facts import DomainFacts, Facts, PeerFacts, PrimaryConfig
-    from checkpointd.util.domain import CpuPolicy
+    from checkpointd.util.domain_info import CpuPolicy
 
 # Xen's overhead for a guest: HAP page tables as libxl sizes them, 1 MiB per vcpu and 8 KiB per MiB (libs/light: paging
 # memory), and a rounded-up allowance for the domain itself.

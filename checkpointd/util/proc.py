@@ -9,7 +9,7 @@ import signal
 from functools import cache
 from pathlib import Path
 
-from checkpointd.util.domain import HostIdentity as HostIdentity
+from checkpointd.util.domain_info import HostIdentity as HostIdentity
 
 # Inodes of the PID and time namespaces outside all containers: Linux, PROC_PID_INIT_INO and PROC_TIME_INIT_INO.
 INIT_PIDS = 0xEFFFFFFC

@@ -1,4 +1,4 @@
-"""The time of the last exchange between two hosts, from which ha/fencing/time_slots.py counts."""
+"""The time of the last exchange between two hosts, from which ha/fencing/fence_windows.py counts."""
 
 from __future__ import annotations
 

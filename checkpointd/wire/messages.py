@@ -28,7 +28,7 @@ from checkpointd.util.codec import (
     Require,
     serializable,
 )
-from checkpointd.util.domain import (
+from checkpointd.util.domain_info import (
     DISKS_MAX,
     GENERATIONS_MAX,
     DiskSizes,
@@ -159,7 +159,7 @@ class Hello:
     static_records: Annotated[bytes, Length(0, STATIC_RECORDS_MAX)]  # the guest's stream up to STATIC_DATA_END
     first_epoch: Positive  # the first epoch that this session will send
     resume: bool  # the secondary has already accepted this session
-    # The primary may fence an unresponsive secondary (--peer-fence-command), so both use ha/fencing/time_slots.py.
+    # The primary may fence an unresponsive secondary (--peer-fence-command), so both use ha/fencing/fence_windows.py.
     fences: bool = False
     generations: _Generations = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from checkpointd.ha.fencing.time_slots import FenceWindows
+    from checkpointd.ha.fencing.fence_windows import FenceWindows
     from checkpointd.wire.contact import LastContact
 
 # ns; a loop that has not run for this long was stalled: the process was stopped, or the host was asleep or overloaded.

@@ -11,7 +11,7 @@ from checkpointd.primary.machine.states import INTERRUPTED, PrimaryState
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.block.stall import Stall
+    from checkpointd.block.io_stall import Stall
     from checkpointd.hypervisor.base import EndReason
 
 # ns; output counts as blocked after this delay, or after three intervals if that is longer.

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.block import geometry
-from checkpointd.block.stall import PendingCalls
+from checkpointd.block.io_stall import PendingCalls
 from checkpointd.block.superblock import AREAS, BLOCK
 from checkpointd.block.volume import loop_of
 from checkpointd.util.atomic import fsync_directory, make_directory

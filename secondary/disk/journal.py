@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.block.superblock import BLOCK, EpochId
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.secondary.disk.merge_writes import RUN, Extent, WriteSet
-from checkpointd.util.domain import DISKS_MAX
+from checkpointd.util.domain_info import DISKS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

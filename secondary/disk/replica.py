@@ -15,7 +15,7 @@ import threading
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.block.stall import PendingCalls
+from checkpointd.block.io_stall import PendingCalls
 from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
@@ -35,7 +35,7 @@ from checkpointd.secondary.disk.store import (
 )
 from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.util import failpoints
-from checkpointd.util.domain import EndReason
+from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import StateError, VolumeSizeError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
@@ -44,11 +44,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.block.stall import Stall
+    from checkpointd.block.io_stall import Stall
     from checkpointd.secondary.disk.files import DirectFile
     from checkpointd.secondary.disk.records import UnchangedRegion
     from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
     from checkpointd.wire.frames import BytesLike, Digester
     from checkpointd.wire.resync_state import ResumePoint
 

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.secondary.guest.context import DriverContext, ServerLink
     from checkpointd.secondary.replica.worker import ReplicaWorker
-    from checkpointd.util.domain import HostIdentity
+    from checkpointd.util.domain_info import HostIdentity
     from checkpointd.wire.frames import BytesLike
     from checkpointd.wire.server import Peer
 

@@ -9,7 +9,7 @@ from checkpointd.ha.arbiter import Ancestry
 from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
-from checkpointd.util.domain import identity_of, same_host
+from checkpointd.util.domain_info import identity_of, same_host
 from checkpointd.wire import messages
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from checkpointd.ha.fencing.command import CommandFence, fence_environment
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Side
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
-from checkpointd.util.domain import HostIdentity
+from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import CheckpointdError, FenceError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_this_boot
@@ -152,7 +152,7 @@ class Fencer:
 
         An operator's override after `since_ns` replaces the fence. With `override_only`, the fence itself is never run.
         Once the record is written, nothing is done if the primary has `returned()`, or unless this host is
-        `in_window()` (ha/fencing/time_slots.py).
+        `in_window()` (ha/fencing/fence_windows.py).
         """
         failpoints.point("secondary.before-fence")
         result = FenceResult(False, str(self._no_fence))

@@ -7,17 +7,17 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.fencing.time_slots import FenceWindows
+from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.secondary.machine.peer import EngineStatus
-from checkpointd.util.domain import is_on
+from checkpointd.util.domain_info import is_on
 from checkpointd.wire.contact import LastContact
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.util.domain import HostIdentity
+    from checkpointd.util.domain_info import HostIdentity
     from checkpointd.wire.messages import Heartbeat
 
 log = logging.getLogger(__name__)

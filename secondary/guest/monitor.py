@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.guest.fencer import Fencer
     from checkpointd.secondary.guest.jobs import JobThread
     from checkpointd.secondary.replica.worker import ReplicaWorker
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
 
 log = logging.getLogger(__name__)
 

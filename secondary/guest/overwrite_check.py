@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from checkpointd.ha import arbiter, start_gate
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import REPLICAS, Lineage, Side, VolumeContent, VolumeRecord
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.receive.content import Section
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
     from checkpointd.wire.frames import BytesLike, Digester, Header
 
 # Bytes charged per frame for its header and Python objects, so that tiny frames cannot exceed the budget.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.receive.budget import Reservation
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
     from checkpointd.wire.frames import BytesLike
 
 Joined = TypeVar("Joined")

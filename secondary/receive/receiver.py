@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.machine import SecondaryMachine
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.secondary.replica.worker import ReplicaWorker
-    from checkpointd.util.domain import EndReason
+    from checkpointd.util.domain_info import EndReason
     from checkpointd.util.errors import CheckpointdError
     from checkpointd.wire.frames import BytesLike, Header
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
 from checkpointd.block.superblock import EpochId
 from checkpointd.util import codec
-from checkpointd.util.domain import DomainInfo
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.proc import boot_id, is_this_boot
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from tests.support.processes import until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
 
 UUID = "3f1c0a52-7a55-4b0e-9d43-6f1f6a0c35aa"
 METER = Path(__file__).parents[1] / "support" / "disk_meter"

@@ -22,7 +22,7 @@ from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.util.domain import DOMID_MAX, identity_of
+from checkpointd.util.domain_info import DOMID_MAX, identity_of
 from checkpointd.util.errors import CheckpointdError, UsageError
 from checkpointd.util.spawn import module_command, set_process_title
 

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.block.stall import PendingCalls
+from checkpointd.block.io_stall import PendingCalls
 from checkpointd.block.tracking import era_map
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.block.tracking.tracker import Tracker
@@ -28,7 +28,7 @@ from checkpointd.util.errors import HypervisorError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from checkpointd.block.stall import Stall
+    from checkpointd.block.io_stall import Stall
     from checkpointd.hypervisor.embedded.protocol import Message
     from checkpointd.util.problem import Problem
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from checkpointd.daemon import paths
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.util import codec
-from checkpointd.util.domain import DOMID_MAX
+from checkpointd.util.domain_info import DOMID_MAX
 from checkpointd.util.errors import DomainBusyError
 from checkpointd.util.fs import is_listening
 from checkpointd.util.proc import HostIdentity, identify

@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.net.checks import check_host
-from checkpointd.util.domain import MAX_PAGES
+from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, machine_boot

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen import versions
 from checkpointd.hypervisor.xen.toolstack import migration_detect
-from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 

@@ -10,7 +10,7 @@ import pytest
 from checkpointd.admin import overrides
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.secondary.machine import SecondaryState
-from checkpointd.util.domain import EndReason
+from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed

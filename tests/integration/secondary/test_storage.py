@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from checkpointd.block import stall
+from checkpointd.block import io_stall
 from checkpointd.secondary.disk import monitor, snapshot_freeze
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.machine import SecondaryState
@@ -190,7 +190,7 @@ def hanging(monkeypatch: pytest.MonkeyPatch, volume: Path) -> Iterator[None]:
 
     def blocked(fd: int, *more: Any) -> int:
         if os.path.samestat(os.fstat(fd), volume.stat()) and not resumed.is_set():
-            monkeypatch.setattr(stall, "LIMIT", 0)
+            monkeypatch.setattr(io_stall, "LIMIT", 0)
             resumed.wait()
         return pwritev(fd, *more)
 
@@ -198,7 +198,7 @@ def hanging(monkeypatch: pytest.MonkeyPatch, volume: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        monkeypatch.setattr(stall, "LIMIT", NEVER_NS)
+        monkeypatch.setattr(io_stall, "LIMIT", NEVER_NS)
         resumed.set()
 
 

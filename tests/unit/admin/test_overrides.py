@@ -15,7 +15,7 @@ from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, Side, VolumeContent
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.secondary.disk import DirectFile, Write
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import (
     DomainBusyError,
     HypervisorError,

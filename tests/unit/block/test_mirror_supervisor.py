@@ -13,7 +13,7 @@ import pytest
 from checkpointd.block import dm, mirror
 from checkpointd.block.mirror import MirroredDisks
 from checkpointd.block.tracking import dm_era
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.wake import Wake
 from tests.support.fakes.file_domain import KERNEL, UUID
 from tests.support.fakes.nbd import FakeKernel

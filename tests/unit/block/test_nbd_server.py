@@ -21,7 +21,7 @@ from checkpointd.block.nbd_server import RING_BYTES, NbdServer, WriteLogClient, 
 from checkpointd.native.library import lib
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.util import codec
-from checkpointd.util.domain import HostIdentity
+from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.disks import records
 from tests.support.fakes.file_domain import KERNEL, UUID

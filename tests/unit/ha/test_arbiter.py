@@ -26,7 +26,7 @@ from checkpointd.ha.ownership import (
     VolumeContent,
     VolumeRecord,
 )
-from checkpointd.util.domain import GENERATIONS_MAX
+from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"

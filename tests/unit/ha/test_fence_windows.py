@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from checkpointd.ha.fencing.time_slots import SETTLE_NS, FenceWindows
+from checkpointd.ha.fencing.fence_windows import SETTLE_NS, FenceWindows
 from checkpointd.wire.contact import LastContact
 
 MS = 1_000_000

@@ -27,7 +27,7 @@ from checkpointd.preflight.peer_checks import XL_ROUNDS
 from checkpointd.preflight.result import CheckResult, Verdict
 from checkpointd.secondary import preflight
 from checkpointd.secondary.guest.fencer import create_fence
-from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import (
     CheckpointdError,
     DomainBusyError,

@@ -14,7 +14,7 @@ import pytest
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import events as e
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.wire.contact import LastContact, uptime_ns
 from checkpointd.wire.messages import HelloAck
 from tests.support.processes import until

@@ -20,7 +20,7 @@ from checkpointd.ha.ownership import Ownership, PeerAddress, Side
 from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
-from checkpointd.util.domain import identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.wire.keys import KeyStore, loopback_pair
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
-from checkpointd.util.domain import DISKS_MAX, GENERATIONS_MAX
+from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
 from checkpointd.wire.messages import (

@@ -22,7 +22,7 @@ from checkpointd.block.tracking import dm_era
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore, has_primary
-from checkpointd.util.domain import HostIdentity, domain_identity
+from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import machine_boot
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.xen.restore.receiver import DomainControl, DomainEntry, XlTimeouts
-    from checkpointd.util.domain import DomainInfo
+    from checkpointd.util.domain_info import DomainInfo
 
 log = logging.getLogger(__name__)
 

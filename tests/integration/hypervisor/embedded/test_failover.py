@@ -194,9 +194,9 @@ CREATOR = """
 import json, os, sys
 from pathlib import Path
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.util import codec, domain
+from checkpointd.util import codec, domain_info
 fd = os.memfd_create("image")
-info = codec.loads(domain.DomainInfo, sys.argv[2])
+info = codec.loads(domain_info.DomainInfo, sys.argv[2])
 os.truncate(fd, info.nr_pfns * 4096)
 incoming = EmbeddedHypervisor("secondary", Path(sys.argv[1])).prepare(info, fd)
 print(incoming._process.pid, flush=True)

@@ -19,7 +19,7 @@ from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoin
 from checkpointd.block.tracking.change_log import ChangeLog, modified_offline
 from checkpointd.block.volume import loop_of
 from checkpointd.hypervisor.xen.disks import hotplug
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost

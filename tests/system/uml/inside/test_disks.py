@@ -24,7 +24,7 @@ from checkpointd.block.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_un
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import DiskResync
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError, NativeError
 from tests.support.fakes.disks import FakeComparison
 from tests.support.fakes.file_domain import DEAD_TIMEOUT

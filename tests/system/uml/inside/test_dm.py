@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, dm_log
+from checkpointd.block import dm, dm_mirror_log
 from checkpointd.native.write_log import REGION_BYTES
 from tests.support.processes import until
 
@@ -73,7 +73,7 @@ def test_create_with_existing_name_fails(volumes: list[str]) -> None:
 def test_mirror_copies_only_the_regions_that_its_log_lists(volumes: list[str]) -> None:
     first, second = (dm.number_of(volume) for volume in volumes)
     dm.create_linear("one", volumes[0])
-    with dm_log.device(dm_log.render(SIZE // REGION_BYTES, [1, 5])) as log:
+    with dm_mirror_log.device(dm_mirror_log.render(SIZE // REGION_BYTES, [1, 5])) as log:
         dm.exchange("one", dm.mirrored(SIZE, first, second, REGION_BYTES, log))
     table = dm.read("one")
     assert table is not None

@@ -16,7 +16,7 @@ from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import SplitBrainError, VolumeError
 from tests.support.lvm import LVM_CONF, sh
 

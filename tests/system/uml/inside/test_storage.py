@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, geometry, stall
+from checkpointd.block import dm, geometry, io_stall
 from checkpointd.block.mirror import MirroredDisks
 from checkpointd.block.volume import loop_of
 from checkpointd.cli.main import main
@@ -22,7 +22,7 @@ from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.native import DigestKey
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.secondary.disk import DirectFile
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.disks import FakeComparison
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
@@ -217,7 +217,7 @@ def test_raw_file_on_4096_byte_sectors_takes_512_byte_writes(host: Host) -> None
 
 @pytest.mark.parametrize("volume", ["lv"], indirect=True)
 def test_primary_volume_suspended_is_reported(host: Host, volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stall, "LIMIT", 0.05)
+    monkeypatch.setattr(io_stall, "LIMIT", 0.05)
     device = host.add(volume)
     with host.protected(volume) as disks:
         sh("dmsetup suspend vg-web")

@@ -26,7 +26,7 @@ from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.toolstack import migration_detect, xl
 from checkpointd.native import Mappings
 from checkpointd.secondary.admission import Admission
-from checkpointd.util.domain import CpuPolicy
+from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, identify

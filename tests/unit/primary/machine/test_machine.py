@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.fencing.time_slots import FenceWindows
+from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e

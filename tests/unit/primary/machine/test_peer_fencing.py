@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from checkpointd.ha.fencing.time_slots import FenceWindows
+from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.primary.machine.peer_fencing import FenceSchedule, PeerFenceTimer
 from checkpointd.wire.contact import LastContact
 

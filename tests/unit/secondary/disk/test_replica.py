@@ -15,7 +15,7 @@ from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, 
 from checkpointd.secondary.disk.records import UnchangedRegion
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.util.domain import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 from tests.support.fakes.disk_writes import written, zeroed

@@ -28,7 +28,7 @@ from checkpointd.secondary.disk import (
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.secondary.disk.merge_writes import RUN, Extent, WriteSet
 from checkpointd.secondary.disk.undo import UndoLog
-from checkpointd.util.domain import DISKS_MAX
+from checkpointd.util.domain_info import DISKS_MAX
 from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import PACKED_MAX
 from tests.support.chaos.power_cuts import (

@@ -21,7 +21,7 @@ from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util import failpoints
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disk_writes import written, zeroed

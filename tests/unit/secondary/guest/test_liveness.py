@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.machine.peer import EngineStatus
-from checkpointd.util.domain import HostIdentity
+from checkpointd.util.domain_info import HostIdentity
 from checkpointd.wire.messages import Heartbeat
 
 MS = 1_000_000

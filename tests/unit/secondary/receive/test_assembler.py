@@ -28,7 +28,7 @@ from checkpointd.secondary.receive.content import (
 from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.stream.records import RecordType
 from checkpointd.stream.writer import record
-from checkpointd.util.domain import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.wire.compression import DELTA, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, U32_MAX, FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Ack, Missing
