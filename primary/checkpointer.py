@@ -214,7 +214,11 @@ class Checkpointer:
         except HypervisorError as error:
             # Harmless: a mapping that could not be checked counts as changed, and one that was not unmapped is unused.
             self._metrics.failed()
-            log.warning("Cannot update the guest's memory mappings: %s. Retrying.", error)
+            log.warning(
+                "Cannot update the guest's memory mappings: %s. Retrying. No action is needed unless this recurs; "
+                "then check `xl dmesg` and dom0's free memory.",
+                error,
+            )
             return None
         return e.LateSuspend() if suspended_late else None
 

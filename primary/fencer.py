@@ -95,12 +95,20 @@ class SecondaryFencer:
 
         if responded() or not schedule.windows.primary_may_fence(schedule.contact, uptime_ns()):
             return e.FenceFailed()
-        log.warning("The secondary at %s is unreachable. Fencing its host.", control.peer_address)
+        log.warning(
+            "The secondary at %s is unreachable. Fencing its host. If that succeeds, the guest continues "
+            "unprotected. Follow it with `checkpointd status`.",
+            control.peer_address,
+        )
         target = fence_environment(self._info.uuid, self._info.name, None, control.peer_address, ack.secondary.boot_id)
         result = CommandFence(self._command, target, option=OPTION, unwanted=responded).fence(ack.fence_ns / 1e9)
         if result.fenced:
             return e.PeerFenced(self._term + OVERRIDE_TERM_STEP, control.last_received_ns or 0, result.detail)
         if responded():
-            log.warning("The secondary at %s is reachable again. Fencing was cancelled.", control.peer_address)
+            log.warning(
+                "The secondary at %s is reachable again. Fencing was cancelled. Replication resumes automatically. "
+                "If this recurs, check the replication link.",
+                control.peer_address,
+            )
             return e.FenceFailed()
         return e.FenceFailed(result.detail)

@@ -102,7 +102,12 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                         info = rebooted
                         log.info("The guest has rebooted. Protecting it as domain %d.", info.domid)
             if stop.requested:
-                log.warning("Stopped by the operator. Domain %d (%s) is not protected.", info.domid, info.name)
+                log.warning(
+                    "Stopped by the operator. Domain %d (%s) is not protected. To protect it again, start "
+                    "`checkpointd primary`.",
+                    info.domid,
+                    info.name,
+                )
                 return status.exit_code
 
 
@@ -114,7 +119,11 @@ def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainIn
         for disk, size in resize.grow(run_dir, info.uuid).items():
             log.info("Disk %s has grown from %d to %d bytes. Protection resumes.", disk, size.disk, size.volume)
     except HypervisorError as error:
-        log.error("%s", error)
+        log.error(
+            "Cannot grow the guest's disks. Protection resumes, and a disk that has not grown keeps its size. Fix "
+            "the cause, and repeat `checkpointd disk resize`. %s",
+            error,
+        )
     return hypervisor.find(domid=info.domid, uuid=info.uuid)
 
 
@@ -144,7 +153,13 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
             raise  # never protected here
     if (left := hypervisor.ended(uuid)) is not None:
         info, reason = left
-        log.warning("Domain %d (%s) ended while no primary was running: %s.", info.domid, info.name, reason)
+        log.warning(
+            "Domain %d (%s) ended while no primary was running: %s. The primary now completes that shutdown or "
+            "reboot. Check the result with `xl list`.",
+            info.domid,
+            info.name,
+            reason,
+        )
         if reason is EndReason.REBOOT:
             start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped)
         hypervisor.handle_shutdown(info, reason)
@@ -180,7 +195,8 @@ def _store_exit(records: OwnershipStore, info: DomainInfo, status: ExitStatus) -
     except StateError as error:
         if status.later_term is not None:
             raise
-        log.warning("%s", error)  # the next engine and the start gate then assume that a replica exists
+        # The next engine and the start gate then assume that a replica exists.
+        log.warning("Cannot record the end of protection, so the guest's next start may need the secondary. %s", error)
 
 
 def _after_reboot(
@@ -227,7 +243,7 @@ def _protect(
             # until the secondary reports that it has no replica.
             domain.output.plug()
         for risk in domain.unsafe:
-            log.warning("%s", risk)
+            log.warning("Running with an --unsafe option: %s", risk)
         secondary = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
         if replicated and before.peer is not None and before.peer != secondary:
             raise UsageError(

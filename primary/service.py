@@ -198,7 +198,8 @@ class PrimaryService:
         age_ns = time.monotonic_ns() - last_contact_ns
         if self._control.connected or age_ns <= self._options.peer_timeout:
             raise FenceError(
-                f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was changed."
+                f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was "
+                "changed. Run `checkpointd status` on both hosts. To end the protection, stop the primary."
             )
         self._events.put(e.PeerFenced(self._term + OVERRIDE_TERM_STEP, last_contact_ns))
         return age_ns if last_contact_ns else 0
@@ -395,7 +396,8 @@ class PrimaryService:
                 if not self._sender.discard(DISCARD_TIMEOUT):
                     raise CheckpointdError(
                         "The sender thread is stuck. Exiting, so that no checkpoint is overwritten while it is sent. "
-                        "Restart `checkpointd primary`, and report this as a bug."
+                        "Restart `checkpointd primary`, and report this as a bug, with the output of `checkpointd "
+                        "diagnose`."
                     )
                 self._checkpointer.requeue_all()
                 self._stats.discarded()
@@ -491,7 +493,7 @@ class PrimaryService:
         before, self._stall = self._stall, disks.stall() if disks else None
         self._metrics.storage_stalled(self._stall.seconds if self._stall else 0)
         if self._stall and not before:
-            log.error("%s", self._stall)
+            log.error("The guest's storage has stalled. %s", self._stall)
             self._metrics.alarm()
 
     def _read_output(self) -> None:
@@ -517,4 +519,6 @@ class PrimaryService:
             self._memory.close()
         except NativeError as error:
             # The traceback of a sender error still references an arena. The process exit frees it.
-            log.warning("%s", error)
+            log.warning(
+                "A checkpoint buffer stays allocated until this process exits. No action is needed. Cause: %s", error
+            )

@@ -96,7 +96,10 @@ class LocalDomains:
             return self._contains(self._domains, uuid, promoted=True)
         except CheckpointdError as error:
             if not self._failing:
-                log.warning("Cannot list the guests on this host, retrying: %s", error)
+                log.warning(
+                    "Cannot list the guests on this host, retrying: %s. If this persists, check that `xl list` works.",
+                    str(error).rstrip("."),
+                )
             self._failing = True
             return None
 
@@ -112,7 +115,12 @@ class LocalDomains:
             return self._contains(others, uuid, promoted=promoted)
         except CheckpointdError as error:
             if not quiet:
-                log.warning("Cannot determine whether %s runs on this host, retrying: %s", uuid, error)
+                log.warning(
+                    "Cannot determine whether %s runs on this host, retrying: %s. If this persists, check that `xl "
+                    "list` works.",
+                    uuid,
+                    str(error).rstrip("."),
+                )
             return None
 
     def names(self) -> dict[str, str]:
@@ -120,7 +128,10 @@ class LocalDomains:
         try:
             return {info.uuid: info.name for info in self._hypervisor.domains()}
         except CheckpointdError as error:
-            log.warning("Cannot list the guests on this host, so status shows their UUIDs: %s", error)
+            log.warning(
+                "Cannot list the guests on this host, so status shows their UUIDs: %s. Check that `xl list` works.",
+                str(error).rstrip("."),
+            )
             return {}
 
     def _contains(self, domains: Iterable[DomainInfo], uuid: str, *, promoted: bool) -> bool:

@@ -293,7 +293,11 @@ class SecondaryService:
         try:
             record = self._records.load(request.uuid)
         except StateError as error:
-            log.error("%s", error)
+            log.error(
+                "%s: Cannot answer the other host's request to start the guest, so it is not started there. %s",
+                request.uuid,
+                error,
+            )
             return
         refusal = arbiter.objection(
             record,

@@ -33,7 +33,9 @@ def run(args: argparse.Namespace) -> int:
     if plan.may_be_only_copy:
         print("This host owns the guest, and no split brain is known: THIS MAY BE ITS ONLY CURRENT COPY.", flush=True)
     if sys.stdin.isatty() and not args.yes and _prompt(f"Type {name} to confirm: ") != name:
-        raise UsageError("Not confirmed. Nothing was discarded.")
+        raise UsageError(
+            "Not confirmed. Nothing was discarded. To discard the copy, repeat the command and type the name exactly."
+        )
     plan.execute()
     print(
         f"Discarded {quoted} on this host. To protect it again, run `checkpointd primary {quoted}` on the other host."

@@ -65,7 +65,9 @@ def _run(command: Sequence[str], renew: Callable[[], object]) -> int:
     try:
         process = subprocess.Popen(command)
     except OSError as error:
-        raise UsageError(f"Cannot run {command[0]}: {error.strerror}.") from error
+        raise UsageError(
+            f"Cannot run {command[0]}: {error.strerror}. Check the command's path and permissions, and retry."
+        ) from error
     while True:
         try:
             code = process.wait(RENEW)
@@ -102,7 +104,10 @@ def resize(run_dir: Path, guest: str) -> int:
         _require_capacity(primary[0], wanted)
         send_command(primary[0], "resize")
         if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
-            raise DaemonError(f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. See its log.")
+            raise DaemonError(
+                f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. Find the cause with "
+                f"`journalctl -u checkpointd-primary@{uuid}`, and retry."
+            )
     for disk, size in wanted.items():
         print(f"{guest}: {disk} has grown from {sizes[disk].disk} to {size} bytes")
     if primary is not None:

@@ -128,7 +128,7 @@ def run(args: argparse.Namespace) -> int:
         return _replay(args)
     unusable = [f"--{name}" for name in ("until", "compare", "out") if getattr(args, name) is not None]
     if unusable:
-        raise UsageError(f"{', '.join(unusable)} requires --replay.")
+        raise UsageError(f"{', '.join(unusable)} requires --replay. Add --replay, or omit these options.")
     return _run(args)
 
 
@@ -250,7 +250,7 @@ def _compare(memory: ReplayedGuest, path: Path) -> MemoryDiff:
             with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as image:
                 return memory.diff(image)
     except (OSError, ValueError) as error:
-        raise UsageError(f"--compare {path}: {error}") from error
+        raise UsageError(f"--compare {path}: {error}. Specify a readable memory image or migration stream.") from error
 
 
 def _compare_stream(memory: ReplayedGuest, path: Path) -> MemoryDiff:
@@ -266,7 +266,10 @@ def _compare_stream(memory: ReplayedGuest, path: Path) -> MemoryDiff:
         if page is None:
             return
         if pfn >= memory.nr_pfns:
-            raise UsageError(f"--compare {path}: pfn {pfn} is beyond the guest's {memory.nr_pfns} pages.")
+            raise UsageError(
+                f"--compare {path}: pfn {pfn} is beyond the guest's {memory.nr_pfns} pages. Specify a stream of this "
+                "guest."
+            )
         image[pfn * PAGE_SIZE : (pfn + 1) * PAGE_SIZE] = page
         populated[pfn // 8] |= 1 << pfn % 8
 

@@ -193,7 +193,10 @@ def run_show(path: str, *, as_json: bool) -> int:
         if not report.ok and broken is None:
             print(f"{report.errors} errors: `checkpointd stream verify` lists them")
     if broken is not None:
-        raise StreamError(f"{path}: {broken}")
+        raise StreamError(
+            f"{path}: {str(broken).rstrip('.')}. The stream is damaged or incomplete. Use another copy, or save the "
+            "guest again."
+        )
     return 0
 
 
@@ -317,7 +320,10 @@ def run_copy(source: str, target: str, version: int | None) -> int:
         report = verifier.finish(reader)
         print_findings(source, report)
         if not report.ok:  # an exception keeps the old OUT
-            raise StreamError(f"{source} is invalid. {target} was not changed.")
+            raise StreamError(
+                f"{source} is invalid. {target} was not changed. See the findings above, and use another copy or save "
+                "the guest again."
+            )
     if converter.dropped:
         print(
             f"{target}: omitted {converter.dropped} policy records, which version 2 does not support."

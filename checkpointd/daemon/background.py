@@ -55,4 +55,8 @@ class BackgroundCall:
         try:
             call()
         except Exception:  # a bug, which must not terminate the daemon
-            log.exception("%s", self._name)
+            log.exception(
+                "The background task %s failed with an internal error. The daemon keeps running. Report this as a "
+                "bug, with the output of `checkpointd diagnose`.",
+                self._name,
+            )

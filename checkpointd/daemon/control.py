@@ -131,7 +131,8 @@ class ControlServer(Closing):
             reply = json.dumps({"error": str(error), "exit_code": error.exit_code})
         except Exception:
             log.exception(
-                "A control command failed with an internal error. The daemon keeps running. Report this as a bug."
+                "A control command failed with an internal error. The daemon keeps running. Report this as a bug, "
+                "with the output of `checkpointd diagnose`."
             )
             text = "The command failed with an internal error. See the daemon's log."
             reply = json.dumps({"error": text, "exit_code": DaemonError.exit_code})
@@ -147,11 +148,17 @@ class ControlServer(Closing):
         handler = self._handlers.get(command) if isinstance(command, str) else None
         if handler is None:
             known = ", ".join(sorted(self._handlers))
-            raise UsageError(f"Unknown command {command!r}. This daemon (checkpointd {__version__}) supports: {known}.")
+            raise UsageError(
+                f"Unknown command {command!r}. This daemon (checkpointd {__version__}) supports: {known}. After an "
+                "upgrade, use the command of the daemon's release until the daemon is restarted."
+            )
         try:
             inspect.signature(handler).bind(**arguments)
         except TypeError as error:
-            raise UsageError(f"Invalid arguments for the command {command!r}: {error}.") from None
+            raise UsageError(
+                f"Invalid arguments for the command {command!r}: {error}. Check that the command and the daemon are "
+                "of the same release (`checkpointd --version`)."
+            ) from None
         return handler(**arguments)
 
 
@@ -177,9 +184,15 @@ def send_command(entry: DaemonEntry, command: str, /, **arguments: Any) -> Any:
     except PermissionError:
         raise DaemonError(f"{who} belongs to another user. Run this command as that user or as root.") from None
     except OSError as error:
-        raise DaemonError(f"{who} is unreachable at {entry.control_socket}: {error.strerror or error}.") from error
+        raise DaemonError(
+            f"{who} is unreachable at {entry.control_socket}: {error.strerror or error}. It may be starting or "
+            "exiting. Retry, and check its log if this persists."
+        ) from error
     except ValueError:
-        raise DaemonError(f"{who} closed the connection without a reply. See its log.") from None
+        raise DaemonError(
+            f"{who} closed the connection without a reply. It may have exited. See its log and `checkpointd status` "
+            "before you retry."
+        ) from None
     if "error" in reply:
         raise _ERROR_CLASSES.get(reply.get("exit_code"), DaemonError)(reply["error"])
     return reply["result"]

@@ -76,6 +76,14 @@ class CrashReport:
                 file.flush()
                 faulthandler.dump_traceback(file)  # the stacks of all threads
         except Exception:
-            log.exception("Cannot write the crash report %s.", self._path)
+            log.exception(
+                "Cannot write the crash report %s. Report the crash as a bug, with this log and the output of "
+                "`checkpointd diagnose`.",
+                self._path,
+            )
         else:
-            log.critical("Exiting after an internal error. Please attach %s to a bug report.", self._path)
+            log.critical(
+                "Exiting after an internal error. Please attach %s to a bug report. Run `checkpointd status` on both "
+                "hosts, and restart this daemon unless systemd has done so.",
+                self._path,
+            )

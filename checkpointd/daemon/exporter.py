@@ -67,7 +67,7 @@ def _metrics_of(entry: registry.DaemonEntry) -> str | None:
     try:
         return str(send_command(entry, "metrics"))
     except CheckpointdError as error:
-        log.warning("%s", error)
+        log.warning("A daemon's metrics are missing from this scrape, which affects only monitoring. %s", error)
         return None
 
 

@@ -112,7 +112,11 @@ def last_of(role: str, state_dir: Path) -> dict[str, StateChange]:
     try:
         return {change.uuid: change for change in read(state_dir) if change.role == role}
     except OSError as error:
-        log.warning("Cannot read the history: %s", error)
+        log.warning(
+            "Cannot read the history: %s. Protection is not affected, but status omits earlier events. Check the "
+            "permissions of that file.",
+            error,
+        )
         return {}
 
 

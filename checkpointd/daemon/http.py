@@ -197,7 +197,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         except Exception as error:
             trace = not isinstance(error, CheckpointdError)  # an expected error needs no traceback
             log.error(
-                "The HTTP request for %s failed, which affects only monitoring: %s", self.path, error, exc_info=trace
+                "The HTTP request for %s failed, which affects only monitoring: %s. If this recurs, report it as a "
+                "bug, with the output of `checkpointd diagnose`.",
+                self.path,
+                str(error).rstrip("."),
+                exc_info=trace,
             )
             code, kind, body = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the log.")
         self.send_response(code)

@@ -52,7 +52,9 @@ def configured(key: str, file: Path | None = None) -> dict[str, Any]:
     try:
         return values_of(tomllib.loads(file.read_text(encoding="utf-8")), key)
     except OSError as error:
-        raise UsageError(f"Cannot read {file}: {error.strerror}.") from error
+        raise UsageError(
+            f"Cannot read {file}: {error.strerror}. Check the path and permissions of this configuration file."
+        ) from error
     except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise UsageError(f"{file} is not valid TOML: {error}. Correct the file.") from error
 
@@ -62,7 +64,7 @@ def host_directory(key: str, values: Mapping[str, Any]) -> Path | None:
     the tables disagree.
     """
     if not all(isinstance(value, str) and value and "\0" not in value for value in values.values()):
-        raise UsageError(f"{key} in the configuration file is not a path.")
+        raise UsageError(f"{key} in the configuration file is not a path. Set it to a directory name in quotes.")
     found = {Path(value).absolute() for value in values.values()}
     if len(found) > 1:
         tables = " and ".join(f"[{name}]" for name in values)

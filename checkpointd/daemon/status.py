@@ -171,6 +171,20 @@ class SecondaryStatus:
 def unsafe_settings(flags: Iterable[str]) -> tuple[Problem, ...]:
     """Return a problem for each of these unsafe options, and for each failpoint that is armed in this process."""
     return (
-        *(Problem(flag.removeprefix("--"), f"{flag} is enabled.") for flag in flags),
-        *(Problem("failpoint-armed", f"The failpoint {rule.point} is armed.") for rule in failpoints.armed()),
+        *(
+            Problem(
+                flag.removeprefix("--"),
+                f"{flag} is enabled.",
+                "This disables a safety guarantee. Remove the option unless you accept that risk.",
+            )
+            for flag in flags
+        ),
+        *(
+            Problem(
+                "failpoint-armed",
+                f"The failpoint {rule.point} is armed.",
+                f"Outside tests, restart without {failpoints.ENVIRONMENT}.",
+            )
+            for rule in failpoints.armed()
+        ),
     )

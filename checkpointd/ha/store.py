@@ -118,7 +118,8 @@ class OwnershipStore:
                 if not (old.term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
                     raise StateError(
                         f"Cannot change {path} from term {old.term}, epoch {old.next_epoch} to term {new.term}, epoch "
-                        f"{new.next_epoch}: terms and epoch numbers must never be reused. Report this as a bug."
+                        f"{new.next_epoch}: terms and epoch numbers must never be reused. Report this as a bug, with "
+                        "the output of `checkpointd diagnose`."
                     )
                 if new != old or always:
                     put(self._directory, path.name, lambda fd: _encode(new, self._identify(fd)), files=self._files)
@@ -245,7 +246,10 @@ def _canonical(uuid: str) -> str:
     try:
         return str(uuids.UUID(uuid))
     except ValueError:
-        raise StateError(f"{uuid!r} is not a UUID, so it has no ownership record.") from None
+        raise StateError(
+            f"{uuid!r} is not a UUID, so it has no ownership record. Specify the guest's UUID, as shown by `xl list "
+            "-v`."
+        ) from None
 
 
 @codec.serializable

@@ -198,7 +198,13 @@ def _devices(domain: DomainFacts, config: PrimaryConfig) -> Iterator[CheckResult
         for problem in check.refused:
             yield refused(name, problem.code, problem.message, problem.hint, UnsupportedGuestError)
         for problem in check.unprotected:
-            yield warning(name, problem.code, problem.message, "`checkpointd status` will report this as unsafe.")
+            yield warning(
+                name,
+                problem.code,
+                problem.message,
+                "`checkpointd status` will report this as unsafe. To avoid the risk, remove the device or the "
+                "--unsafe option.",
+            )
         if not check.refused and not check.unprotected:
             yield _supported_device(name, device)
     if domain.missing_modules and any(device.ours for device in domain.devices):

@@ -72,9 +72,15 @@ def parse(spec: str) -> list[Rule]:
         actions = tuple(words.split("+"))
         for action in actions:
             if action not in ("kill", "stop", "fail", "again") and not action.startswith("kill-"):
-                raise UsageError(f"{ENVIRONMENT}: unknown action {action!r} in {text!r}")
+                raise UsageError(
+                    f"{ENVIRONMENT}: unknown action {action!r} in {text!r}. Correct or unset this variable, which is "
+                    "only for tests."
+                )
         if not equals or not _POINTS.fullmatch(points):
-            raise UsageError(f"{ENVIRONMENT}: {text!r} is not [POINT[@N]>]POINT[@N]=ACTION[+ACTION...]")
+            raise UsageError(
+                f"{ENVIRONMENT}: {text!r} is not [POINT[@N]>]POINT[@N]=ACTION[+ACTION...]. Correct or unset this "
+                "variable, which is only for tests."
+            )
         rules.append(_rule(points, actions))
     return rules
 
@@ -123,7 +129,10 @@ def perform(action: str, name: str) -> None:
     elif action.startswith("kill-"):
         pid = _targets.get(action.removeprefix("kill-"))
         if pid is None:
-            raise UsageError(f"{ENVIRONMENT}: nothing is registered for {action!r} at {name}")
+            raise UsageError(
+                f"{ENVIRONMENT}: nothing is registered for {action!r} at {name}. Correct or unset this variable, "
+                "which is only for tests."
+            )
         os.kill(pid, signal.SIGKILL)
 
 

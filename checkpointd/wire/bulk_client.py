@@ -221,6 +221,9 @@ class BulkLink:
                 monitored_dealer(self._context, endpoint, self._keys, connect_errors.EVENTS, BULK)
             )
         except zmq.ZMQError as error:
-            raise WireError(f"Cannot create the bulk socket: {error.strerror}.") from error
+            raise WireError(
+                f"Cannot create the bulk socket: {error.strerror}. Check this host's free memory and the process's "
+                "limit of open files."
+            ) from error
         self._diagnoser.start(time.monotonic_ns())
         self.problem = connect_errors.unreachable(self._endpoint.address(BULK))

@@ -39,11 +39,19 @@ def unreachable(endpoint: object) -> Problem:
 
 
 def lost(endpoint: object) -> Problem:
-    return Problem("connection-lost", f"Lost the connection to {endpoint}.")
+    return Problem(
+        "connection-lost",
+        f"Lost the connection to {endpoint}.",
+        "If it does not recover, check the secondary and the replication link.",
+    )
 
 
 def unresponsive(endpoint: object) -> Problem:
-    return Problem("peer-unresponsive", f"{endpoint} has stopped responding. Reconnecting.")
+    return Problem(
+        "peer-unresponsive",
+        f"{endpoint} has stopped responding. Reconnecting.",
+        "If this persists, check the secondary and the replication link.",
+    )
 
 
 class ConnectDiagnoser:
@@ -101,4 +109,5 @@ class ConnectDiagnoser:
             "handshake-timeout",
             f"The handshake with {self._endpoint} timed out: the secondary is hung, or the link is too slow. A round "
             f"trip took {round_trip_ms} ms, and a handshake needs about four within {HANDSHAKE_MS // 1000} s.",
+            "Run `checkpointd status` on the secondary, and check the load on the link.",
         )

@@ -110,7 +110,10 @@ class ControlLink:
         False and drops the message if the queue is full. Raises FrameError if a field is out of bounds.
         """
         if self._hello is None:
-            raise WireError(f"{type(message).__name__} before any session: call hello() first")
+            raise WireError(
+                f"Internal error: {type(message).__name__} before any session. Report this as a bug, with the output "
+                "of `checkpointd diagnose`."
+            )
         parts = encode(message, session=self._hello.session, term=self._hello.term)
         if len(self._queue) >= CONTROL.waiting:
             return False

@@ -59,7 +59,9 @@ def parse_public(text: str) -> bytes:
     try:
         z85.decode(text)
     except (ValueError, struct.error) as error:
-        raise KeyFileError(f"{text!r} is not a Z85 key: {error}.") from None
+        raise KeyFileError(
+            f"{text!r} is not a Z85 key: {error}. Copy it again from `checkpointd keys show` on the other host."
+        ) from None
     return text.encode("ascii")
 
 
@@ -69,7 +71,10 @@ def read_public(path: Path) -> bytes:
         with path.open("rb") as file:
             lines = file.read(_FILE_MAX).decode("ascii").split("\n")
     except (OSError, UnicodeDecodeError) as error:
-        raise KeyFileError(f"Cannot read a public key from {path}: {error}.") from error
+        raise KeyFileError(
+            f"Cannot read a public key from {path}: {error}. Specify a readable file with the output of `checkpointd "
+            "keys show`."
+        ) from error
     words = [line.removeprefix("public ") for line in lines if line.strip()]
     if any(line.startswith("secret ") for line in lines):
         raise KeyFileError(
@@ -79,7 +84,10 @@ def read_public(path: Path) -> bytes:
     if words[:1] == [_TITLE]:
         del words[0]
     if len(words) != 1:
-        raise KeyFileError(f"{path} is not a public key: it has {len(words)} lines instead of one.")
+        raise KeyFileError(
+            f"{path} is not a public key: it has {len(words)} lines instead of one. Specify a file with only the key "
+            "from `checkpointd keys show`."
+        )
     return parse_public(words[0])
 
 
@@ -109,13 +117,19 @@ class KeyStore:
             _write_new(self._own, pair.public, pair.secret)
         public, secret = _read(self._own)
         if secret is None:
-            raise KeyFileError(f"{self._own} has no secret key. Restore it or remove it.")
+            raise KeyFileError(
+                f"{self._own} has no secret key. Restore it or remove it. Removal generates a new pair, which the "
+                "other host must trust again."
+            )
         try:
             matches = zmq.curve_public(secret) == public
         except zmq.ZMQError:
             matches = False
         if not matches:
-            raise KeyFileError(f"The public and secret keys in {self._own} do not match. Restore it or remove it.")
+            raise KeyFileError(
+                f"The public and secret keys in {self._own} do not match. Restore it or remove it. Removal generates "
+                "a new pair, which the other host must trust again."
+            )
         return KeyPair(public, secret)
 
     def trusted(self, on_fault: Callable[[KeyFileError], object] | None = None) -> dict[str, bytes]:
@@ -158,9 +172,14 @@ class KeyStore:
             fsync_directory(path.parent)
         except FileNotFoundError:
             known = ", ".join(self.trusted()) or "none"
-            raise KeyFileError(f"No peer {name!r} is trusted. Trusted peers: {known}.") from None
+            raise KeyFileError(
+                f"No peer {name!r} is trusted. Trusted peers: {known}. Specify one of these, or check --role."
+            ) from None
         except OSError as error:
-            raise KeyFileError(f"Cannot remove {path}: {error.strerror}.") from error
+            raise KeyFileError(
+                f"Cannot remove {path}: {error.strerror}. The peer is still trusted. Check the permissions of that "
+                "directory."
+            ) from error
 
     def stamp(self) -> frozenset[tuple[str, int, int]]:
         """Return a value that changes whenever a trusted peer is added, removed or changed. Cheap enough for each

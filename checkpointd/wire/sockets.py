@@ -162,7 +162,7 @@ def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic
         socket.connect(f"tcp://{endpoint.address(traffic)}")
     except zmq.ZMQError as error:
         socket.close()
-        raise WireError(f"Cannot connect to {endpoint}: {error.strerror}.") from error
+        raise WireError(f"Cannot connect to {endpoint}: {error.strerror}. Check the address in --secondary.") from error
 
 
 def router(context: Context, address: str, port: int, keys: KeyPair, traffic: Traffic) -> Socket:
@@ -207,7 +207,7 @@ def _cannot_listen(address: str, port: int, code: int | None) -> WireError:
         case errno.EACCES:
             why = "only root may use this port. Choose one above 1023"
         case _:
-            why = os.strerror(code or 0)
+            why = f"{os.strerror(code or 0)}. Check the address and ports that the secondary is configured to listen on"
     return WireError(f"Cannot listen on {_bracketed(address)}:{port}: {why}.")
 
 

@@ -97,7 +97,7 @@ class Authenticator:
         if key not in self._logged_keys and len(self._logged_keys) < _LOGGED_KEYS_MAX:
             self._logged_keys.add(key)
             log.warning(
-                "Denied a connection from %s: the key %s is not trusted. To allow it, run "
+                "Denied a connection from %s: the key %s is not trusted. If that host is one of your primaries, run "
                 "`checkpointd keys trust --role secondary`.",
                 request[1].decode("ascii", "replace"),
                 key.decode("ascii"),

@@ -186,7 +186,12 @@ class DiskResync:
         try:
             self._disks.copy(disk, differing)
         except HypervisorError as error:
-            log.warning("Cannot copy %d MiB of the guest's disks: %s. Retrying.", len(differing), error)
+            log.warning(
+                "Cannot copy %d MiB of the guest's disks: %s. Retrying. If this recurs, check the kernel log "
+                "(`dmesg`) for disk errors.",
+                len(differing),
+                error,
+            )
             regions[:] = regions.replace(bytes([_DIFFERS]), bytes([_UNKNOWN]))
             return
         for region in differing:

@@ -74,7 +74,12 @@ class ChangeTracking:
         try:
             return difference(tracker.log.baseline(tracker.era_file, tracker.read), remote, region_count(tracker.size))
         except (OSError, CheckpointdError) as error:
-            log.warning("Cannot read the change log of disk %d: %s. The entire disk is compared.", disk, error)
+            log.warning(
+                "Cannot read the change log of disk %d: %s. The entire disk is compared. The resync takes longer; no "
+                "action is needed.",
+                disk,
+                error,
+            )
             return None
 
     def wrote(self, pieces: Iterable[memoryview]) -> None:
@@ -126,7 +131,12 @@ class ChangeTracking:
                 step(disk, tracker)
             except (OSError, CheckpointdError) as error:
                 if str(error) != self._error:
-                    log.warning("Cannot update the change log of disk %d: %s. A resync will take longer.", disk, error)
+                    log.warning(
+                        "Cannot update the change log of disk %d: %s. A resync will take longer. Protection "
+                        "continues. If this recurs, check the free space of --state-dir and the kernel log.",
+                        disk,
+                        error,
+                    )
                 self._error = str(error)
 
     def _next_eras(self, offsets: Mapping[int, Sequence[int]], result: Future[_Eras]) -> None:

@@ -29,16 +29,21 @@ def _extended(problem: Problem, sentence: str, hint: str = "") -> Problem:
 
 # ---------------------------------------------------------------- session and sync
 
-WAITING_FOR_PEER = Problem("waiting-for-peer", "Waiting for the secondary to accept the session.")
+WAITING_FOR_PEER = Problem(
+    "waiting-for-peer",
+    "Waiting for the secondary to accept the session.",
+    "If this persists, run `checkpointd check` for this guest.",
+)
 FULL_SYNC = Problem("full-sync", "A full sync is in progress.")
-PEER_RESTARTED = Problem("peer-restarted", "The secondary has restarted. A full sync follows.")
-PEER_RECONNECTED = Problem("peer-reconnected", "The secondary has reconnected.")
+PEER_RESTARTED = Problem("peer-restarted", "The secondary has restarted. A full sync follows automatically.")
+PEER_RECONNECTED = Problem("peer-reconnected", "The secondary has reconnected. Replication resumes automatically.")
 PEER_HAS_NO_REPLICA = Problem("no-replica", "The secondary has no replica.")
 REPLICA_INVALIDATED = Problem("replica-invalidated", "The secondary has invalidated its replica.")
 WRITE_LOG_OVERFLOW = Problem(
     "write-log-overflow",
     "The write log overflowed: the guest wrote to its disks faster than the secondary accepted the writes. "
     "A disk resync is in progress.",
+    "If this recurs, reduce other load on the replication link and on the secondary's disks.",
 )
 REPLICA_DROPPED = Problem(
     "replica-dropped",
@@ -55,11 +60,23 @@ SYNC_DEFERRED = Problem(
 
 def peer_storage_unusable(cause: str) -> Problem:
     consequence = "The guest is unprotected, and the primary keeps retrying."
-    return _caused("peer-storage-unusable", "The secondary's storage is not usable", cause, consequence)
+    return _caused(
+        "peer-storage-unusable",
+        "The secondary's storage is not usable",
+        cause,
+        consequence,
+        "Repair the storage on the secondary's host.",
+    )
 
 
 def replica_rejected(cause: str) -> Problem:
-    return _caused("replica-rejected", "The secondary invalidated its replica", cause, "A full sync follows.")
+    return _caused(
+        "replica-rejected",
+        "The secondary invalidated its replica",
+        cause,
+        "A full sync follows.",
+        "If this recurs, check the secondary's log.",
+    )
 
 
 def checkpoint_overdue(acked_epoch: int | None) -> Problem:
@@ -71,11 +88,23 @@ def checkpoint_overdue(acked_epoch: int | None) -> Problem:
 
 
 def send_failed(epoch: int, cause: str) -> Problem:
-    return _caused("send-failed", f"Sending epoch {epoch} failed", cause, "The missing frames will be resent.")
+    return _caused(
+        "send-failed",
+        f"Sending epoch {epoch} failed",
+        cause,
+        "The missing frames will be resent.",
+        "If this recurs, check the replication link and the secondary's log.",
+    )
 
 
 def capture_failed(epoch: int, cause: str) -> Problem:
-    return _caused("capture-failed", f"Capturing epoch {epoch} failed", cause, "No data is lost. Retrying.")
+    return _caused(
+        "capture-failed",
+        f"Capturing epoch {epoch} failed",
+        cause,
+        "No data is lost. Retrying.",
+        "If this recurs, check the guest's console and `xl dmesg`.",
+    )
 
 
 def arena_overflow(epoch: int, dirty: int, arena_pages: int, *, buffering: bool) -> Problem:
@@ -109,7 +138,11 @@ def invariant_violated(fact: str, value: bool, state: PrimaryState) -> Problem:
 
 # ---------------------------------------------------------------- loss of the secondary
 
-PEER_UNREACHABLE = Problem("peer-unreachable", "The secondary is unreachable.")
+PEER_UNREACHABLE = Problem(
+    "peer-unreachable",
+    "The secondary is unreachable.",
+    "Check the secondary's host and the replication link; the primary reconnects automatically.",
+)
 PEER_SHUTTING_DOWN = Problem("peer-shutting-down", "The secondary is shutting down.")
 PEER_STOPPED = Problem(
     "peer-stopped", "The secondary has shut down. Protection resumes when the secondary is started again."
@@ -133,6 +166,7 @@ def peer_timeout_raised(round_trip_ns: int, timeout_ns: int) -> Problem:
         "peer-timeout-raised",
         f"A round trip to the secondary takes {round_trip_ns // 1_000_000} ms. Using a timeout of "
         f"{timeout_ns / 1e9:.1f} s instead of --peer-timeout.",
+        "No action is needed, unless the link should be faster.",
     )
 
 
@@ -143,16 +177,35 @@ def peer_exited(detail: str) -> Problem:
 
 def peer_exit_unconfirmed(detail: str) -> Problem:
     consequence = "Network output stays blocked."
-    return _caused("peer-exit-unconfirmed", "The secondary may still be running", detail, consequence)
+    return _caused(
+        "peer-exit-unconfirmed",
+        "The secondary may still be running",
+        detail,
+        consequence,
+        "Start the secondary, or repair the link. If its host is lost, see `checkpointd runbook "
+        "peer-exit-unconfirmed`.",
+    )
 
 
 def fence_failed(cause: str) -> Problem:
     consequence = "Network output stays blocked, and fencing will be retried."
-    return _caused("fence-failed", "The secondary is unreachable, and fencing its host failed", cause, consequence)
+    return _caused(
+        "fence-failed",
+        "The secondary is unreachable, and fencing its host failed",
+        cause,
+        consequence,
+        "Check --peer-fence-command and the fence device. See `checkpointd runbook disconnected`.",
+    )
 
 
 def peer_fenced(proof: str) -> Problem:
-    return _caused("peer-fenced", "The secondary's host is powered off", proof, "The guest continues unprotected.")
+    return _caused(
+        "peer-fenced",
+        "The secondary's host is powered off",
+        proof,
+        "The guest continues unprotected.",
+        "Repair that host, and start its secondary.",
+    )
 
 
 # ---------------------------------------------------------------- delayed output
@@ -192,8 +245,16 @@ def resync_after(cause: Problem, consecutive: int, backoff_ns: int) -> Problem:
 
 STOP_REQUESTED = Problem("stop-requested", "Protection was stopped by the operator.")
 STOPPED = _extended(STOP_REQUESTED, "The guest runs unprotected.")
-HOST_LOST = Problem("host-lost", "The guest's host is lost.")
-LATER_TERM = Problem("later-term", "The secondary has a later term for this guest, but no newer copy.")
+HOST_LOST = Problem(
+    "host-lost",
+    "The guest's host is lost.",
+    "Run `checkpointd status` on the secondary, which fails over if it has a replica. Do not start the guest here.",
+)
+LATER_TERM = Problem(
+    "later-term",
+    "The secondary has a later term for this guest, but no newer copy. The primary reconnects automatically in a "
+    "later term.",
+)
 STALLED = Problem(
     "stalled",
     "Replication made no progress within --stall-timeout.",
@@ -225,7 +286,12 @@ def receive_buffer_too_small(limit_bytes: int, part_bytes: int) -> Problem:
 
 
 def epoch_not_reserved(cause: str) -> Problem:
-    return _caused("epoch-not-reserved", "Cannot store the next epoch number", cause)
+    return _caused(
+        "epoch-not-reserved",
+        "Cannot store the next epoch number",
+        cause,
+        hint="Then start `checkpointd primary` again.",
+    )
 
 
 def protection_aborted(cause: Problem) -> Problem:
@@ -244,7 +310,18 @@ def invalidation_unconfirmed(reason: Problem, *, blocked: bool) -> Problem:
     text = "The secondary did not confirm that it invalidated its replica."
     if blocked:
         text += " Network output stays blocked until a primary protects the guest again."
-    return replace(_extended(reason, text), code="invalidation-unconfirmed")
+    hint = (
+        "Start the secondary, then the primary. If its host is lost, see `checkpointd runbook "
+        "invalidation-unconfirmed`."
+    )
+    return replace(
+        _extended(
+            reason,
+            text,
+            hint if blocked else "Run `checkpointd status` on the secondary before you start or move the guest.",
+        ),
+        code="invalidation-unconfirmed",
+    )
 
 
 def failed_over(cause: str) -> Problem:
@@ -260,7 +337,13 @@ def refused(cause: str, *, running: bool, blocked: bool) -> Problem:
     consequence = "The guest keeps running here, unprotected." if running else ""
     if running and blocked:
         consequence += " Network output stays blocked until a primary protects the guest again."
-    return _caused("refused", "The secondary refused the session", cause, consequence)
+    return _caused(
+        "refused",
+        "The secondary refused the session",
+        cause,
+        consequence,
+        "Once that is resolved, start `checkpointd primary` again.",
+    )
 
 
 # ---------------------------------------------------------------- readiness

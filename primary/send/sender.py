@@ -180,7 +180,11 @@ class Sender:
         except CheckpointdError as error:
             self._link.close()  # the secondary will report the missing frames
             if isinstance(job, _Fetch):
-                log.warning("Cannot fetch page digests from the secondary: %s. Sending every page.", error)
+                log.warning(
+                    "Cannot fetch page digests from the secondary: %s. Sending every page. The full sync takes "
+                    "longer; no action is needed.",
+                    error,
+                )
                 self._report(ReplicaDigests(None))
             else:
                 self._report(SendFailed(job.send.epoch, job.send.part, str(error)))

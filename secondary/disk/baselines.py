@@ -158,7 +158,11 @@ class Baselines:
             for disk, path in paths.items():
                 self._log(disk).reset(path, superblock.disks[disk], point, samples.offsets(disk))
         except OSError as error:
-            log.warning("Cannot start a change log: %s. The next resync compares the entire disk.", error)
+            log.warning(
+                "Cannot start a change log: %s. The next resync compares the entire disk. Protection continues. If "
+                "this recurs, check the free space of --state-dir.",
+                error,
+            )
 
     def _log(self, disk: str) -> ChangeLog:
         return ChangeLog(self._state_dir, self._uuid, disk)

@@ -251,5 +251,5 @@ def open_exclusively(path: Path, what: str, calls: PendingCalls | None = None) -
         elif error.errno == errno.ENOENT:
             why = "it is missing on the secondary. Create it with the same size as on the primary"
         else:
-            why = str(error.strerror)
+            why = f"{error.strerror}. Check its permissions, and the kernel log (`dmesg`)"
         raise StateError(f"Cannot open {path} for {what}: {why}.") from error

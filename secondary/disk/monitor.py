@@ -60,7 +60,9 @@ class VolumeMonitor:
             self._jobs.submit(self._verify_for_fence, ignore_result)
         if not self._fence_check.wait(FENCE_TIMEOUT):
             return Problem(
-                "volume-check-timeout", f"The check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s."
+                "volume-check-timeout",
+                f"The check of the guest's volumes did not complete within {FENCE_TIMEOUT:g} s.",
+                "Check this host's storage for hanging I/O (`dmesg`, `lvs`).",
             )
         return self._fence_result
 

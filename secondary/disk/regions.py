@@ -77,7 +77,10 @@ class ResyncTracker:
         span = self.span(disk, region)
         ours = self._reported[disk][region * DIGEST_SIZE : (region + 1) * DIGEST_SIZE] if span else b""
         if span is None or not (clean or (ours == digest and digest not in (IN_MEMORY, UNREADABLE))):
-            raise DiskError(f"The primary omitted MiB {region} of disk {disk}, but the secondary's copy differs.")
+            raise DiskError(
+                f"The primary omitted MiB {region} of disk {disk}, but the secondary's copy differs. If this recurs, "
+                "report it as a bug, with the output of `checkpointd diagnose`."
+            )
         self.written(disk, *span[1:])
 
     def _cover(self, disk: int, region: int, sectors: int) -> None:

@@ -169,13 +169,25 @@ class GuestDisks:
 
         def inspect() -> Problem | None:
             modified = [volume.name for volume in volumes.values() if volume.refresh()]
-            return Problem("volume-modified", f"{modified[0]} was modified by another program.") if modified else None
+            return (
+                Problem(
+                    "volume-modified",
+                    f"{modified[0]} was modified by another program.",
+                    "Stop that program, and protect the guest again to resync the volume.",
+                )
+                if modified
+                else None
+            )
 
         moved = {volume.name: found for volume in volumes.values() if not (found := volume.is_at_path())}
         try:
             problem = store.verify(inspect)
         except (DiskError, OSError) as error:
-            problem = store.mismatch or Problem("volume-check-failed", f"Cannot check the guest's volumes: {error}")
+            problem = store.mismatch or Problem(
+                "volume-check-failed",
+                f"Cannot check the guest's volumes: {error}",
+                "See `checkpointd runbook volume-check-failed`.",
+            )
         for name, found in moved.items():
             how = "removed" if found is None else "replaced"
             problem = Problem(
@@ -298,7 +310,13 @@ class GuestDisks:
 
     def _log_mismatch(self, name: str, mismatch: Problem | None) -> None:
         if mismatch and mismatch != self._mismatch:
-            log.warning("%s (%s): %s The guest cannot be started from its disks here.", name, self._uuid, mismatch)
+            log.warning(
+                "%s (%s): %s The guest cannot be started from its disks here. See `checkpointd runbook "
+                "volume-overwritten`.",
+                name,
+                self._uuid,
+                mismatch,
+            )
         self._mismatch = mismatch
 
     def begin(
@@ -375,7 +393,10 @@ class GuestDisks:
         DiskError: the volumes have failed, or the received data is invalid.
         """
         if not self._accepting:
-            raise DiskFailedError("Cannot accept the epoch: the secondary has not opened the guest's disks.")
+            raise DiskFailedError(
+                "Cannot accept the epoch: the secondary has not opened the guest's disks. See the earlier error in "
+                "the secondary's log."
+            )
         store = self._store
         if store is None:
             return
@@ -387,9 +408,13 @@ class GuestDisks:
             for region in unchanged:
                 self._regions.unchanged(*region, clean=self._baselines.is_clean(*region))
             if store.state is not DiskState.CONSISTENT:
-                raise TooLargeError("The volumes are inconsistent.")
+                raise TooLargeError(
+                    "The volumes are inconsistent. The resync is written directly to them; no action is needed."
+                )
             if no_replica and not final and store.waiting > RESYNC_BUFFER and self._undo_limit >= self._area:
-                raise TooLargeError("The resync is written directly to the volumes, so that it can be resumed.")
+                raise TooLargeError(
+                    "The resync is written directly to the volumes, so that it can be resumed. No action is needed."
+                )
             self._reserve(store, sum(map(len, frames)), final=final)
             store.admit(self._writes(frames))
         except TooLargeError:
@@ -414,8 +439,7 @@ class GuestDisks:
         if store.unsynced and not reserved:
             raise JournalFullError(
                 "The receive buffer (--receive-buffer) is full. The epoch waits for the next disk sync. If this "
-                "recurs, "
-                "increase --receive-buffer."
+                "recurs, increase --receive-buffer."
             )
         try:
             writes = [*self._writes(frames)]
@@ -431,7 +455,10 @@ class GuestDisks:
             self._resync_bytes += sum(write.length for write in writes)
             if final and not self._resync_complete:
                 size = sum(self._disks.values())
-                raise DiskError(f"The resync of the guest's disks ended after {self._resync_progress} of {size} bytes.")
+                raise DiskError(
+                    f"The resync of the guest's disks ended after {self._resync_progress} of {size} bytes. If this "
+                    "recurs, report it as a bug, with the output of `checkpointd diagnose`."
+                )
             if final:
                 store.finish_resync(EpochId(self._term, self._epoch))
                 self._baselines.resynced()
@@ -455,7 +482,7 @@ class GuestDisks:
                 if record.epoch <= self._closed:
                     raise DiskError(
                         f"A write to {names[record.disk]} arrived after the epoch that it belongs to. The secondary's "
-                        "disks may be corrupt. Report this as a bug."
+                        "disks may be corrupt. Report this as a bug, with the output of `checkpointd diagnose`."
                     )
                 self._seen = max(self._seen, record.epoch)
                 if self._needs_all_regions:
@@ -473,8 +500,7 @@ class GuestDisks:
         if store.unsynced or (final and not store.waiting):
             raise JournalFullError(
                 "The receive buffer (--receive-buffer) is full. The epoch waits for the next disk sync. If this "
-                "recurs, "
-                "increase --receive-buffer."
+                "recurs, increase --receive-buffer."
             )
         raise TooLargeError(
             "The resync of the guest's disks does not fit the receive buffer (--receive-buffer). The guest is "
@@ -495,7 +521,10 @@ class GuestDisks:
         if not self._disks:
             return None
         if self._replica != epoch:
-            raise StateError(f"The disks are not at epoch {epoch} of the guest's memory. The guest is not started.")
+            raise StateError(
+                f"The disks are not at epoch {epoch} of the guest's memory. The guest is not started. See "
+                "`checkpointd runbook promotion-failed`."
+            )
         return self._store.sync() if self._store else self._handed_over_epoch
 
     def reopen_for_failover(self, info: DomainInfo, epoch: int, disks: EpochId | None) -> None:
@@ -514,7 +543,8 @@ class GuestDisks:
         found = store.mismatch or f"They are {store.state}, at epoch {store.synced.number}."
         self.close()
         raise StateError(
-            f"The disks do not belong to epoch {epoch} of the guest's memory. {found} The guest is not started."
+            f"The disks do not belong to epoch {epoch} of the guest's memory. {found} The guest is not started. See "
+            "`checkpointd runbook failover-epoch-lost`."
         )
 
     def hand_over(self) -> None:
@@ -609,7 +639,7 @@ class GuestDisks:
             except OSError as error:
                 raise StateError(
                     f"Cannot create the journal {self._journal} of {2 * self._area >> 20} MiB: {error.strerror}. Free "
-                    "space there, or set a smaller disk-journal."
+                    "space there, or set a smaller --disk-journal."
                 ) from error
             journal = undo.enter_context(
                 closing(open_exclusively(self._journal, "the journal of the guest's disks", self.calls))

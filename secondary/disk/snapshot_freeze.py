@@ -80,7 +80,11 @@ class VolumeFreezer:
         try:
             result = results.get(timeout=START_TIMEOUT)
         except queue.Empty:
-            result = Problem("freeze-timeout", f"The current batch was not written within {START_TIMEOUT:g} s.")
+            result = Problem(
+                "freeze-timeout",
+                f"The current batch was not written within {START_TIMEOUT:g} s.",
+                "Check the load on this host's storage.",
+            )
         if isinstance(result, Problem):
             self._freeze = None
             raise StateError(f"The volumes cannot be frozen. {result} See `checkpointd status`, and retry.")
@@ -96,7 +100,8 @@ class VolumeFreezer:
         status = disks.status()
         if status is None or disks.synced is None:
             return Problem(
-                "no-consistent-replica", "They do not hold a consistent replica yet. Wait until the guest is protected."
+                "no-consistent-replica",
+                "The volumes do not hold a consistent replica yet. Wait until the guest is protected.",
             )
         return {"token": freeze.token, "epoch": status.epoch, "time": status.time}
 

@@ -203,7 +203,7 @@ class DiskStore:
                 self._committed.count
                 and batch_bytes(self._committed.count + 2 * count, self._committed.size + size) > self._area
             ):
-                raise JournalFullError("The journal is full until the next sync.")
+                raise JournalFullError("The journal is full until the next sync. The epoch is retried automatically.")
             self._admitted.update(new)
 
     def commit(self, epoch: EpochId) -> None:
@@ -365,12 +365,17 @@ class DiskStore:
         length = sum(extent.end - extent.start for _, extent in new)
         with self._memory:
             if self._resync_queued and self._resync_queued + length > min(self._area, RESYNC_BUFFER):
-                raise JournalFullError("The resync buffer is full until the next sync.")
+                raise JournalFullError(
+                    "The resync buffer is full until the next sync. The epoch is retried automatically."
+                )
             if not self._committed.count:
                 self._resume_before = point
             elif self._resume_before and (point is None or point.session != self._resume_before.session):
                 # A resume point tolerates later writes only from its own source, and this may be another one.
-                raise JournalFullError("Writes of the previous session are pending until the next sync.")
+                raise JournalFullError(
+                    "Writes of the previous session are pending until the next sync. The epoch is retried "
+                    "automatically."
+                )
             self._resync_queued += length
             self._committed.update(new)
             self.resume = point
@@ -414,7 +419,10 @@ class DiskStore:
     def _resync_step(self) -> Iterator[None]:
         """Refuse all further steps of a resync once one has failed, because data may be missing from the volumes."""
         if self._resync_failed:
-            raise DiskFailedError("Part of the resync could not be written to the secondary's volumes. See its log.")
+            raise DiskFailedError(
+                "Part of the resync could not be written to the secondary's volumes. See its log for the I/O error, "
+                "and `checkpointd runbook disk-write-failed`."
+            )
         try:
             yield
         except BaseException:
@@ -621,7 +629,7 @@ class DiskStore:
                 raise DiskError(f"{self.mismatch} Put the right volume back, or protect the guest again to resync it.")
             raise DiskError(
                 f"The disks are {self.state}, but this operation requires them to be {state}. Check `checkpointd "
-                "status`. If this recurs, report it as a bug."
+                "status`. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
             )
 
     def _merged(self, writes: Iterable[Write]) -> WriteSet:
@@ -630,10 +638,14 @@ class DiskStore:
         for write in writes:
             volume = self._volumes.get(write.disk)
             if volume is None or not 0 <= write.offset < write.offset + write.length <= self.sizes[write.disk]:
-                raise DiskError(f"Bytes {write.offset} to {write.offset + write.length} are outside {write.disk}.")
+                raise DiskError(
+                    f"Bytes {write.offset} to {write.offset + write.length} are outside {write.disk}. The write is "
+                    "rejected. Report this as a bug, with the output of `checkpointd diagnose`."
+                )
             if write.offset % volume.sector or write.length % volume.sector:
                 raise DiskError(
-                    f"{volume.name} has sectors of {volume.sector} bytes, but the guest's disk has smaller ones."
+                    f"{volume.name} has sectors of {volume.sector} bytes, but the guest's disk has smaller ones. Use "
+                    "a volume with the same sector size as on the primary (`blockdev --getss`)."
                 )
             data = None if write.data is None else bytes(write.data)
             merged.add(write.disk, Extent(write.offset, write.offset + write.length, data))

@@ -481,7 +481,12 @@ class GuestDriver:
                 self._raise_alarm(problem)
                 if with_trace:
                     events = "\n".join(self.trace.lines()[-EVENTS_LOGGED:])
-                    log.error("%s: Include these last events in the bug report:\n%s", self.label, events)
+                    log.error(
+                        "%s: Include these last events in the bug report, with the output of `checkpointd "
+                        "diagnose`:\n%s",
+                        self.label,
+                        events,
+                    )
             case ev.LogExitDelay(problem, urgent):
                 log.log(logging.ERROR if urgent else logging.INFO, "%s: %s", self.label, problem)
             case _:

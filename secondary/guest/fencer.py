@@ -206,7 +206,11 @@ class Fencer:
                 self._uuid, lambda record: replace(record, conflict=conflict, name=record.name or name)
             )
         except StateError as error:
-            log.error("%s: %s", self._uuid, error)
+            log.error(
+                "%s: Cannot update the guest's split-brain record, so `checkpointd status` may be outdated. %s",
+                self._uuid,
+                error,
+            )
 
     def clear_record(self) -> None:
         """Remove the guest's failover record."""

@@ -68,7 +68,8 @@ class PeerLiveness:
         detector.on_heartbeat(heartbeat.count, heartbeat.sent_ns)
         if detector.extend_for_round_trip(heartbeat.round_trip_us * 1000):
             log.warning(
-                "%s: The round trip to the primary takes %d ms. Raised --peer-timeout to %.1f s for this guest.",
+                "%s: The round trip to the primary takes %d ms. Raised --peer-timeout to %.1f s for this guest. A "
+                "failover starts that much later. No action is needed, unless the link should be faster.",
                 label,
                 heartbeat.round_trip_us // 1000,
                 detector.timeout_ns / 1e9,

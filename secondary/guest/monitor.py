@@ -23,7 +23,11 @@ CHECK_INTERVAL_NS: Final = 60_000_000_000
 # 30 s in the queue for it, and 20 s for xl.
 CHECK_HUNG_NS: Final = 90_000_000_000
 CLOSE_TIMEOUT: Final = 2.0  # s; a hung check is abandoned after this time
-CHECK_PENDING: Final = Problem("readiness-check-pending", "The first failover readiness check is still running.")
+CHECK_PENDING: Final = Problem(
+    "readiness-check-pending",
+    "The first failover readiness check is still running.",
+    "Run `checkpointd status` again in a few seconds.",
+)
 
 
 class BackgroundCheck:
@@ -62,9 +66,14 @@ class BackgroundCheck:
         try:
             result = self._check()
         except Exception as error:  # a bug in the check must not end the protection of any guest
-            log.exception("The failover readiness check failed unexpectedly.")
+            log.exception(
+                "The failover readiness check failed unexpectedly. Replication continues. Report this as a bug, with "
+                "the output of `checkpointd diagnose`."
+            )
             text = f"The failover readiness check failed unexpectedly: {error!r}."
-            result = Problem("readiness-check-failed", text, "Report this as a bug.")
+            result = Problem(
+                "readiness-check-failed", text, "Report this as a bug, with the output of `checkpointd diagnose`."
+            )
         if result != self._result:
             self._result = result
             self._on_change()

@@ -80,7 +80,11 @@ class OverwriteCheck:
             if final or self._records.load(self._uuid).secondary is Side.LOCAL:
                 self._records.update(self._uuid, lambda record: record.without_replica(final=final))
         except StateError as error:
-            log.error("%s: %s", self._uuid, error)
+            log.error(
+                "%s: Cannot record that the replica is gone, so a start of the guest may be refused. %s",
+                self._uuid,
+                error,
+            )
 
     def _probe(self, info: DomainInfo, held: Collection[Path]) -> list[VolumeProbe]:
         record = self._records.load(self._uuid)

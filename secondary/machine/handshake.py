@@ -51,6 +51,7 @@ def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
     term_used = hello.term < term or failed_over_in_term
     if term_used and hello.has_newer_data and not (hello.guest_here or hello.resume or failover.is_fenced):
         text = f"The secondary has seen term {term} of the guest and has no newer copy. A later term is required."
+        text += " The primary retries automatically."
         return Problem("returned", text)
     if hello.term < machine.term:
         return _stale_term(machine, hello.term)

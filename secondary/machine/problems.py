@@ -5,6 +5,7 @@ from __future__ import annotations
 from checkpointd.util.problem import Problem
 
 _FORCE = "`checkpointd failover GUEST --force`"
+_REPORT = "Report this as a bug, with the output of `checkpointd diagnose` from both hosts."
 _FORCE_IF_LOST = f"If the primary's host is lost, make sure that it is powered off, then run {_FORCE}."
 _DISCARD = "To drop this copy, run `checkpointd discard GUEST`."
 _START_ENGINE = "Start `checkpointd primary` for the guest on that host."
@@ -17,18 +18,30 @@ def sentence(text: object) -> str:
 
 # ---------------------------------------------------------------- replication
 
-NO_PRIMARY = Problem("no-primary", "No primary has connected yet.")
+NO_PRIMARY = Problem(
+    "no-primary",
+    "No primary has connected yet.",
+    "If the guest should be protected, start `checkpointd primary` on its host.",
+)
 FULL_SYNC = Problem("full-sync", "Receiving the initial full sync.")
 SYNC_INTERRUPTED = Problem(
     "sync-interrupted",
     "The primary became unreachable before an epoch was committed. Failover is not possible.",
     "Check the primary's host and the replication link.",
 )
-SYNC_ABANDONED = Problem("sync-abandoned", "The initial full sync was interrupted, and the primary has not returned.")
-GUEST_RESTARTED = Problem(
-    "guest-restarted", "The guest has restarted as another domain or with another size. A full sync follows."
+SYNC_ABANDONED = Problem(
+    "sync-abandoned",
+    "The initial full sync was interrupted, and the primary has not returned. Failover is not possible.",
+    "Check the guest's host, and start `checkpointd primary` there.",
 )
-UNKNOWN_SESSION = Problem("unknown-session", "The secondary does not have the earlier epochs of this session.")
+GUEST_RESTARTED = Problem(
+    "guest-restarted",
+    "The guest has restarted as another domain or with another size. A full sync follows automatically.",
+)
+UNKNOWN_SESSION = Problem(
+    "unknown-session",
+    "The secondary does not have the earlier epochs of this session. A full sync follows automatically.",
+)
 
 
 def protection_stopped(why: str) -> Problem:
@@ -50,11 +63,15 @@ def superseded(term: int) -> Problem:
 def audit_failed(epoch: int, audited: int, pfns: tuple[int, ...]) -> Problem:
     first = ", ".join(f"{pfn:#x}" for pfn in pfns[:4]) + (", ..." if len(pfns) > 4 else "")
     text = f"After epoch {epoch}, {len(pfns)} of {audited} audited pages differ from the primary's (pfn {first})."
-    return Problem("audit-failed", text, "Report this as a bug.")
+    return Problem("audit-failed", text, f"Check both hosts for memory errors (`xl dmesg`). {_REPORT}")
 
 
 def commit_failed(epoch: int, error: str) -> Problem:
-    return Problem("commit-failed", f"The commit of epoch {epoch} failed: {sentence(error)}")
+    return Problem(
+        "commit-failed",
+        f"The commit of epoch {epoch} failed: {sentence(error)}",
+        "If this recurs, check this host's memory and disks (`dmesg`).",
+    )
 
 
 def resync_required(cause: Problem) -> Problem:
@@ -71,7 +88,7 @@ def out_of_space(error: str) -> Problem:
 
 def session_suspended(error: str) -> Problem:
     text = f"{sentence(error)} The session is suspended until the primary reconnects."
-    return Problem("protocol-error", text)
+    return Problem("protocol-error", text, "If this recurs, run `checkpointd check` on the primary.")
 
 
 def term_not_stored(error: str) -> Problem:
@@ -79,13 +96,20 @@ def term_not_stored(error: str) -> Problem:
 
 
 def invariant_violated(what: str) -> Problem:
-    return Problem("invariant-violated", f"Internal error in checkpointd: {what}.", "Report this as a bug.")
+    return Problem("invariant-violated", f"Internal error in checkpointd: {what}.", _REPORT)
 
 
 # ---------------------------------------------------------------- loss of the engine or the host
 
-PEER_TIMEOUT = Problem("peer-timeout", "No heartbeat from the primary within --peer-timeout.")
-ENGINE_RESTART_TIMEOUT = Problem("engine-restart-timeout", "The engine was not restarted in time.")
+PEER_TIMEOUT = Problem(
+    "peer-timeout",
+    "No heartbeat from the primary within --peer-timeout. The secondary checks the primary's host, and attempts a "
+    "failover if it is lost.",
+)
+ENGINE_RESTART_TIMEOUT = Problem(
+    "engine-restart-timeout",
+    "The engine was not restarted in time. The secondary attempts to fence the host and fail over.",
+)
 NEIGHBOURS_REACHABLE = Problem(
     "engine-unreachable",
     "The guest's engine is unreachable. Its host is not fenced, because engines of other guests there are reachable.",
@@ -104,23 +128,32 @@ def engine_lost(detail: str, *, has_replica: bool = True) -> Problem:
 
 
 def primary_lost(detail: str) -> Problem:
-    return Problem("primary-lost", f"The primary is considered lost: {sentence(detail)}")
+    return Problem(
+        "primary-lost",
+        f"The primary is considered lost: {sentence(detail)} The secondary attempts to fence it and fail over.",
+    )
 
 
 # ---------------------------------------------------------------- failover
 
 
 def fenced(proof: str) -> Problem:
-    return Problem("fenced", f"Fencing is complete: {sentence(proof)}")
+    return Problem("fenced", f"Fencing is complete: {sentence(proof)} The guest is being started here.")
 
 
 def fenced_after_end(reason: Problem | None, proof: str) -> Problem:
-    return Problem("fenced-after-end", f"{reason} A fence in progress still stopped the host: {sentence(proof)}")
+    return Problem(
+        "fenced-after-end",
+        f"{reason} A fence in progress still stopped the host: {sentence(proof)}",
+        "Power that host on again, and check its guests.",
+    )
 
 
 def not_fenced(error: str, *, deferred: bool) -> Problem:
     text = f"The primary is not fenced: {sentence(error)} The guest is not started here."
-    return Problem("fence-deferred", text) if deferred else Problem("fence-failed", text)
+    if deferred:
+        return Problem("fence-deferred", text, "Fencing is retried automatically.")
+    return Problem("fence-failed", text, "Fencing is retried. If it keeps failing, see `checkpointd runbook failed`.")
 
 
 def replica_stale(epoch: int | None, ahead_ns: int) -> Problem:
@@ -138,11 +171,18 @@ def replica_suspect(epoch: int | None, cause: Problem) -> Problem:
 
 
 def promotion_failed(action: str, error: str) -> Problem:
-    return Problem("promotion-failed", f"The primary is fenced, but {action} failed: {sentence(error)}")
+    return Problem(
+        "promotion-failed",
+        f"The primary is fenced, but {action} failed: {sentence(error)}",
+        "Fix the cause; the start is retried every second. Do not stop the secondary.",
+    )
 
 
 def resuming_failover(epoch: int, term: int, phase: str) -> Problem:
-    text = f"An earlier process died while promoting epoch {epoch} in term {term} ({phase}). Resuming the failover."
+    text = (
+        f"An earlier process died while promoting epoch {epoch} in term {term} ({phase}). Resuming the failover "
+        "automatically."
+    )
     return Problem("resuming-failover", text)
 
 
@@ -159,13 +199,16 @@ def promoted_guest_gone(term: int) -> Problem:
         "promoted-guest-gone",
         f"The guest failed over to this host in term {term} and no longer runs here. It has powered off or crashed, or "
         "was destroyed or migrated.",
+        "Unless it was migrated or should stay off, start it on this host and protect it.",
     )
 
 
 # ---------------------------------------------------------------- exit of the process
 
 EXIT_AWAITS_PRIMARY = Problem(
-    "exit-awaits-primary", "Exit is delayed until the primary invalidates the replica, or a failover completes."
+    "exit-awaits-primary",
+    "Exit is delayed until the primary invalidates the replica, or a failover completes.",
+    "Wait, and do not kill the secondary.",
 )
 
 

@@ -282,10 +282,18 @@ class EpochReceiver:
         if assembler := self._assembler_of(session, part):
             assembler.restart_part()
         if not isinstance(error, DeltaBaseError):
-            self._alarm(Problem("part-rejected", str(error)))
+            self._alarm(
+                Problem(
+                    "part-rejected",
+                    f"A part of epoch {part.epoch} was rejected, and the primary will resend it. {error}",
+                )
+            )
             return
         # The part has to be resent uncompressed. The replica may be corrupt, which the audit would detect.
-        text = f"Cannot decompress epoch {part.epoch}: {sentence(error)} Requesting it again."
+        text = (
+            f"Cannot decompress epoch {part.epoch}: {sentence(error)} Requesting it again. If this recurs, report it "
+            "as a bug, with the output of `checkpointd diagnose`."
+        )
         self._alarm(Problem("delta-base-mismatch", text))
         self._metrics.delta_rejected()
         if self._awaits(session, part):

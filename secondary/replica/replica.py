@@ -134,7 +134,7 @@ class Replica(Image):
         if part.epoch != self._current_epoch:
             raise StateError(
                 f"Internal error: epoch {part.epoch} would be mixed with parts of epoch {self._current_epoch}. Report "
-                "this as a bug."
+                "this as a bug, with the output of `checkpointd diagnose`."
             )
         with self.lock:
             self.state = ReplicaState.TORN

@@ -114,7 +114,9 @@ class ReplicaWorker:
             free = shutil.disk_usage(directory).free
         except OSError as error:
             return Problem(
-                "replica-dir-unusable", f"Cannot access the replica directory {directory}: {error.strerror}."
+                "replica-dir-unusable",
+                f"Cannot access the replica directory {directory}: {error.strerror}.",
+                "Check that it exists, is mounted, and is accessible to the secondary.",
             )
         if free < ImageManifest.max_bytes(info.nr_pfns):
             text = f"{directory} is full. A crash of the secondary during a failover would lose the replica."
@@ -211,7 +213,12 @@ class ReplicaWorker:
         try:
             self._restorer.prepare(self._committed.info, self._replica)
         except (CheckpointdError, OSError) as error:
-            log.warning("%s: Cannot prepare a domain in advance, so a failover will be slower: %s", self._uuid, error)
+            log.warning(
+                "%s: Cannot prepare a domain in advance, so a failover will be slower: %s. Protection continues. Run "
+                "`checkpointd check` on the primary to test whether a failover would work.",
+                self._uuid,
+                str(error).rstrip("."),
+            )
 
     def digests(self, first: int, count: int) -> bytes:
         """See Image.digests()."""
@@ -219,7 +226,9 @@ class ReplicaWorker:
         try:
             return self._ensure_replica().digests(self._key, first, count)
         except NoSpaceError as error:
-            log.warning("%s", error)
+            log.warning(
+                "%s: Cannot compare the replica's pages, so the primary sends every page. %s", self._uuid, error
+            )
             # No page has this digest (each half of a digest is below 2^61 - 1), so the engine sends every page and
             # every hole. Zeros would mean that the image is empty, but an earlier process may have left one.
             return b"\xff" * (DIGEST_SIZE * count)
@@ -233,7 +242,11 @@ class ReplicaWorker:
             return
         problem = self.close_disks(ended)  # first, because the engine may be waiting for this
         if problem and ended is None:  # otherwise FlushDisks retries it
-            log.error("%s: %s", self._uuid, problem)
+            log.error(
+                "%s: Cannot flush the disks of the dropped replica, so the volumes here may be outdated. %s",
+                self._uuid,
+                problem,
+            )
         self._export()
         self._restorer.purge(self._uuid)
         self._close_replica(remove=True)
@@ -272,7 +285,11 @@ class ReplicaWorker:
             return StartFailed(str(error), self._clock())
         except Exception as error:
             # A bug must not end the daemon, which has the only copy of the guest.
-            log.exception("%s: Unexpected error while starting the guest.", self._uuid)
+            log.exception(
+                "%s: Unexpected error while starting the guest. The start is retried; do not stop the secondary. "
+                "Report this as a bug, with the output of `checkpointd diagnose`.",
+                self._uuid,
+            )
             return StartFailed(repr(error), self._clock())
         self._close_replica(remove=True)  # the guest has a separate reference to the memory
         return GuestStarted(started.domid)
@@ -289,14 +306,22 @@ class ReplicaWorker:
             except NoCompleteCheckpointError as error:
                 if record.phase is FailoverPhase.FINISHED or not self._load_image(record):
                     raise
-                log.error("%s: Rebuilding the guest from its image on disk: %s", self._uuid, error)
+                log.error(
+                    "%s: Rebuilding the guest from its image on disk: %s. The failover continues automatically.",
+                    self._uuid,
+                    str(error).rstrip("."),
+                )
             else:
                 self._remove_image()
                 return GuestStarted(domid)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:  # a bug must not end the protection of the other guests
-            log.exception("%s: Unexpected error while resuming the failover.", self._uuid)
+            log.exception(
+                "%s: Unexpected error while resuming the failover. It is retried; do not stop the secondary. Report "
+                "this as a bug, with the output of `checkpointd diagnose`.",
+                self._uuid,
+            )
             return StartFailed(repr(error), self._clock())
         return self.start(record.term, paused=paused)
 
@@ -323,7 +348,12 @@ class ReplicaWorker:
         try:
             manifest.write(replica.files.manifest)
         except OSError as error:
-            log.error("%s: Cannot write the image's manifest, so a crash now would lose it: %s", self._uuid, error)
+            log.error(
+                "%s: Cannot write the image's manifest, so a crash now would lose it: %s. Do not stop the secondary "
+                "during the failover. Check the free space of its replica directory.",
+                self._uuid,
+                error,
+            )
 
     def _load_image(self, record: FailoverRecord) -> bool:
         """Load an earlier process's image file as the replica. Return whether there is one of the failover's epoch."""
@@ -347,7 +377,11 @@ class ReplicaWorker:
         self._restorer.discard()
         self._close_replica(remove=False)
         if problem := self.close_disks():
-            log.error("%s: %s", self._uuid, problem)
+            log.error(
+                "%s: Cannot flush the guest's disks before exiting, so the volumes here may be outdated. %s",
+                self._uuid,
+                problem,
+            )
         self.disks.close()
 
     def _ensure_replica(self) -> Replica:
@@ -364,7 +398,12 @@ class ReplicaWorker:
         try:
             self._exporter.export(self._uuid, self._committed.static_records, self._replica)
         except (CheckpointdError, OSError) as error:
-            log.error("%s: Cannot export the image for --keep-images: %s", self._uuid, error)
+            log.error(
+                "%s: Cannot export the image for --keep-images: %s. Only that copy is missing. Check the free space "
+                "and permissions of its directory.",
+                self._uuid,
+                str(error).rstrip("."),
+            )
 
     def _close_replica(self, *, remove: bool) -> None:
         """Close the replica. `remove`: also delete its image file."""

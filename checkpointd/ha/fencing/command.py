@@ -71,7 +71,11 @@ def check_executable(option: str, command: Sequence[str]) -> Problem | None:
 
 
 def _cannot_run(option: str, name: str, cause: str | None) -> Problem:
-    return Problem("fence-not-executable", f"{option}: {name} cannot be run: {cause}.")
+    return Problem(
+        "fence-not-executable",
+        f"{option}: {name} cannot be run: {cause}.",
+        f"Install the program, make it executable, or correct {option}.",
+    )
 
 
 class FenceCheck:
@@ -124,6 +128,7 @@ class FenceCheck:
             "fence-check-failed",
             f"Fencing is likely to fail: --fence-check {name} for {address} {_failure(code, CHECK_TIMEOUT)}"
             f"{_tail(output)}.",
+            "Run that command by hand, and repair the fence device, its network path or its credentials.",
         )
 
     def cancel(self) -> None:

@@ -117,11 +117,14 @@ def test_table_has_one_line_per_guest(fake: FakeDaemons, run: Run) -> None:
     fake.secondary(STANDBY, unsafe=("--unsafe-no-fencing",))
     code, text = run("--exit-code")
     assert code == 0
-    head, first, second, note = text.splitlines()
+    head, first, second, *note = text.splitlines()
     assert head.split() == list(status.HEADS)
     assert first.split() == ["kv", "primary", "protected", "3m", "192.0.2.2", "120ms", "100ms", "1.2ms", "22us", "-"]
     assert second.split() == ["kv", "secondary", "standby", "0s", "192.0.2.1", "-", "-", "-", "-", "-"]
-    assert note == "secondary 4: UNSAFE: --unsafe-no-fencing is enabled."
+    assert " ".join(map(str.strip, note)) == (
+        "secondary 4: UNSAFE: --unsafe-no-fencing is enabled. This disables a safety guarantee. Remove the option "
+        "unless you accept that risk."
+    )
 
 
 def test_problem_affects_only_its_guest(fake: FakeDaemons, run: Run) -> None:

@@ -140,7 +140,8 @@ def test_expected_error_is_logged_without_traceback(
     (record,) = caplog.records
     assert (
         record.getMessage()
-        == "The HTTP request for /readyz failed, which affects only monitoring: /run/checkpointd cannot be read"
+        == "The HTTP request for /readyz failed, which affects only monitoring: /run/checkpointd cannot be read. If "
+        "this recurs, report it as a bug, with the output of `checkpointd diagnose`."
     )
     assert not record.exc_info
 

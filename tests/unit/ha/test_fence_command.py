@@ -195,7 +195,10 @@ def test_check_failure_reports_target_and_output() -> None:
     assert check("echo on").run() is None
     message = str(check('echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_DOMID: no route to its IPMI"; exit 3').run())
     assert "--fence-check /bin/sh for 192.0.2.7 failed (exit code 3)" in message
-    assert message.endswith(": 192.0.2.7 4: no route to its IPMI.")
+    assert message.endswith(
+        ": 192.0.2.7 4: no route to its IPMI. Run that command by hand, and repair the fence device, its network path "
+        "or its credentials."
+    )
 
 
 def test_check_missing_command_is_reported() -> None:

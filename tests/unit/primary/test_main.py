@@ -187,7 +187,7 @@ def test_protect_rebooted_guest_blocks_output_while_replica_may_exist(
 def test_protect_logs_unsafe_risks_first(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     attached(tmp_path, "xvda: a writable disk is not replicated")
     assert [(record.levelname, record.message) for record in caplog.records] == [
-        ("WARNING", "xvda: a writable disk is not replicated")
+        ("WARNING", "Running with an --unsafe option: xvda: a writable disk is not replicated")
     ]
 
 

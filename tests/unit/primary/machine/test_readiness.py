@@ -59,7 +59,10 @@ def test_readiness_reachable_peer_suggests_no_override(state: PrimaryState) -> N
 
 
 def test_readiness_syncing_reports_unreachable_peer() -> None:
-    assert str(problem(PrimaryState.SYNCING, FULL_SYNC, reachable=False)).endswith("The secondary is unreachable.")
+    assert str(problem(PrimaryState.SYNCING, FULL_SYNC, reachable=False)).endswith(
+        "The secondary is unreachable. Check the secondary's host and the replication link; the primary reconnects "
+        "automatically."
+    )
 
 
 def test_readiness_disconnected_suggests_override_before_output_blocks() -> None:

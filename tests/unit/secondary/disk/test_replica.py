@@ -273,7 +273,7 @@ def test_begin_with_other_volumes_syncs_to_them(host: Host) -> None:
 
 def test_begin_no_space_for_journal_is_refused(host: Host) -> None:
     host.disks._area = 1 << 60
-    with pytest.raises(CheckpointdError, match="smaller disk-journal"):
+    with pytest.raises(CheckpointdError, match="smaller --disk-journal"):
         host.disks.begin(INFO, 1, 1)
 
 
