@@ -84,3 +84,12 @@ def test_history_oracle_detects_unexplained_replies() -> None:
     assert len(unexplained_replies([Reply(b"a 2", 3)], history)) == 1
     assert len(unexplained_replies([Reply(b"b 2", 4)], history)) == 1
     assert unexplained_replies([Reply(b"a 2", 3)], surviving_history([first])) == []
+
+
+def test_steady_plan_whose_failpoint_is_hit_in_the_full_sync_uses_a_later_hit(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    report = run_plan(Plan(1, Phase.STEADY, STALL, "hv.p2m_changes", 1), tmp_path_factory.mktemp("k"))
+    assert report.violations == []
+    assert report.plan.hit > 1
+    assert report.failed_over

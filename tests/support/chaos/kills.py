@@ -14,7 +14,7 @@ from __future__ import annotations
 import random
 import shutil
 import threading
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from checkpointd.util.errors import HostLostError, NoSuchDomainError, RefusedError, SplitBrainError
@@ -74,6 +74,10 @@ class Report:
     replies: int = 0
 
 
+class _TooEarlyError(Exception):
+    """A steady plan's failpoint was reached during the full sync, which takes more iterations on a busy machine."""
+
+
 def run_plan(plan: Plan, directory: Path) -> Report:
     """Run the plan in `directory`, which must be new and have a short path, and check the outcome."""
     report = Report(plan)
@@ -85,6 +89,11 @@ def run_plan(plan: Plan, directory: Path) -> Report:
             _FailoverScenario(plan, installation, report).run()
         else:
             _EpochScenario(plan, installation, report).run()
+    except _TooEarlyError:  # nothing was killed or checked yet
+        installation.close()
+        shutil.rmtree(directory)
+        directory.mkdir()
+        return run_plan(replace(plan, hit=4 * plan.hit), directory)
     except Exception as error:  # noqa: BLE001 - reported with the logs, like any other violation
         report.violations.append(f"{type(error).__name__}: {error}")
     if report.violations:
@@ -249,6 +258,8 @@ class _EpochScenario(_Scenario):
         else:
             target = self.on.process_of(plan.target_role)
             assert wait_stopped(target.pid), f"{target.name} exited before the failpoint\n{target.tail()}"
+            if plan.phase is Phase.STEADY and not reported(self.on.process_of(SECONDARY), "standby"):
+                raise _TooEarlyError
         known: int | None = None
         if target is not self.on.primary:
             known = self.on.rig.status(PRIMARY).get("acked_epoch")
