@@ -62,7 +62,10 @@ class BenchEngine(Closing):
 
     def _settle(self, outcome: CaptureResult) -> None:
         if outcome.problem:
-            raise BenchError(f"The benchmark was aborted because a checkpoint failed: {outcome.problem}")
+            raise BenchError(
+                f"The benchmark was aborted because a checkpoint failed: {outcome.problem} Check that the guest is "
+                "running, then retry."
+            )
         self.carried.clear()
 
     def close(self) -> None:

@@ -57,7 +57,10 @@ def replicating(guest: MeasuredGuest, interval: float, limit: float) -> Iterator
 
         def check() -> None:
             if xl.poll() is not None:
-                raise BenchError(f"`xl remus` has ended: {log.read_text()[-LOG_TAIL:]}")
+                raise BenchError(
+                    "`xl remus` has ended: the benchmark was aborted. Fix the cause in its last output, then retry: "
+                    f"{log.read_text()[-LOG_TAIL:]}"
+                )
 
         try:
             yield check
@@ -138,7 +141,10 @@ class DowntimeProbe:
         """
         counted = self._lasted[first : first + count]
         if not counted:
-            raise BenchError(f"No suspend was detected with a poll every {self.every * 1000:.1f} ms")
+            raise BenchError(
+                f"No suspend was detected with a poll every {self.every * 1000:.1f} ms. The downtime of `xl remus` "
+                "cannot be measured. Check that the guest is running, then retry."
+            )
         return statistics.mean(counted)
 
     def poll(self) -> None:

@@ -89,7 +89,10 @@ class MirroredDisks:
                 self._events = stack.enter_context(contextlib.closing(dm.DeviceEvents()))
                 _remove_detached(info)
             except OSError as error:
-                raise HypervisorError(f"Cannot set up replication of the guest's disks: {error}.") from error
+                raise HypervisorError(
+                    f"Cannot set up replication of the guest's disks: {error}. Check `dmsetup status` and the kernel "
+                    "log, then restart `checkpointd primary` for the guest."
+                ) from error
             self._resources = stack.pop_all()
         self._lock = threading.Lock()  # protects the disks, whose tables both watch() and the thread change
         self._orphaned = False  # see WriteLogClient.is_orphaned()
@@ -115,7 +118,10 @@ class MirroredDisks:
                 try:
                     disk.watch()
                 except OSError as error:
-                    raise HypervisorError(f"Cannot mirror the guest's disk {disk.name}: {error}") from error
+                    raise HypervisorError(
+                        f"Cannot mirror the guest's disk {disk.name}: {error}. Its writes are not replicated. If this "
+                        "persists, check `dmsetup status` and the kernel log."
+                    ) from error
             self._publish_progress()
         self._wake.set()
 
@@ -299,14 +305,20 @@ class _Disk:
             if mirror and MirrorStep.TO_LINEAR in steps:
                 log.error(
                     "The mirror of disk %s has failed: its status is %s (volume, NBD server; A is healthy). "
-                    "Detaching it.",
+                    "Detaching it. If the volume is healthy, a disk resync follows automatically. Otherwise check "
+                    "the kernel log.",
                     self.name,
                     mirror.devices,
                 )
             self._perform(steps)
         except OSError as error:
             if str(error) != self._last_error:
-                log.error("Cannot update the mirror of disk %s: %s", self.name, error)
+                log.error(
+                    "Cannot update the mirror of disk %s: %s. This is retried automatically. If it persists, check "
+                    "`dmsetup status` and the kernel log.",
+                    self.name,
+                    error,
+                )
             self._last_error = str(error)
             return
         self._last_error = ""

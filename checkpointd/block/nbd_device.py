@@ -127,7 +127,8 @@ class _NbdNetlink(NetlinkSocket):
             if loaded.returncode:
                 self.close()
                 raise HypervisorError(
-                    f"Cannot load the kernel module nbd: {loaded.stderr.strip()}. Disk replication requires it."
+                    f"Cannot load the kernel module nbd: {loaded.stderr.strip()}. Disk replication requires it. "
+                    "Install the modules of the running kernel, and check that `modprobe nbd` succeeds."
                 ) from None
             self.family = self._find_family()
 

@@ -91,7 +91,11 @@ class NbdMonitor:
                         self._log_error(error)
                         return self._perform(self._machine.start_failed())
                 case NbdAction.KILL:
-                    log.error("The NBD server of guest %s is unresponsive. Killing it.", self._server.uuid)
+                    log.error(
+                        "The NBD server of guest %s is unresponsive. Killing it. It is restarted automatically while "
+                        "the guest's disks are replicated. If this recurs, check this host's load.",
+                        self._server.uuid,
+                    )
                     self._server.kill()
                 case NbdAction.DETACH:
                     for device in self._server.detach():
@@ -107,12 +111,23 @@ class NbdMonitor:
         exited, status = os.waitpid(pid, os.WNOHANG)
         if exited and (code := os.waitstatus_to_exitcode(status)) and self._server.configured:
             cause = f"signal {-code}" if code < 0 else os.strerror(code)
-            log.error("The NBD server of guest %s has exited: %s.", self._server.uuid, cause)
+            log.error(
+                "The NBD server of guest %s has exited: %s. It is restarted automatically. If this recurs, check the "
+                "kernel log.",
+                self._server.uuid,
+                cause,
+            )
         return bool(exited)
 
     def _log_error(self, error: Exception) -> None:
         """Log an error, unless it repeats the previous one."""
         if str(error) != self._last_error:
             expected = isinstance(error, CheckpointdError | OSError)
-            log.error("Cannot run the NBD server of guest %s: %s", self._server.uuid, error, exc_info=not expected)
+            log.error(
+                "Cannot run the NBD server of guest %s. Disk writes may not be replicated. This is retried "
+                "automatically while the guest is protected; if it persists, fix the cause: %s",
+                self._server.uuid,
+                error,
+                exc_info=not expected,
+            )
         self._last_error = str(error)

@@ -188,7 +188,10 @@ class NbdServer:
     @staticmethod
     def describe_detach(device: str) -> str:
         """Return the operator's message for a device that detach() has returned."""
-        return f"Detached the replication mirror from {device}: its NBD server failed. A disk resync follows."
+        return (
+            f"Detached the replication mirror from {device}: its NBD server failed. A disk resync follows. No action "
+            "is needed unless this recurs."
+        )
 
     def remove(self, *, unless_superseded: bool = False) -> None:
         """Detach the mirror, stop the server, free its devices, and delete the write log. Idempotent."""
@@ -248,7 +251,11 @@ class NbdServer:
                 if not self.configured or self.state() is not ServerState.ABSENT:
                     return
                 if self.record():
-                    log.warning("Restarting the NBD server of guest %s. Disk writes wait until it is ready.", self.uuid)
+                    log.warning(
+                        "Restarting the NBD server of guest %s. Disk writes wait until it is ready. No action is "
+                        "needed.",
+                        self.uuid,
+                    )
                 for name in (_SERVER, _ERROR):
                     (self.directory / name).unlink(missing_ok=True)
                 self._start(on_fork)
@@ -300,14 +307,20 @@ class NbdServer:
                     unused.pop_all()
                     return index, server_end
             time.sleep(RETRY_INTERVAL)
-        raise HypervisorError(f"/dev/nbd{index} (disk {disk}) is still connected to its previous server.")
+        raise HypervisorError(
+            f"/dev/nbd{index} (disk {disk}) is still connected to its previous server. The supervisor retries while "
+            "the guest is protected. If this persists, check the kernel log."
+        )
 
     def _map(self, half_full: int) -> CData:
         """Map the write log for a server that signals `half_full`, and lock it into memory. Raises NativeError."""
         out = ffi.new("struct ck_write_log **")
         with self.open_file(_MEMORY) as memory:
             if status := lib.ck_write_log_map(memory, half_full, out):
-                raise NativeError(f"Cannot map the write log {self.directory / _MEMORY}: {os.strerror(-status)}.")
+                raise NativeError(
+                    f"Cannot map the write log {self.directory / _MEMORY}: {os.strerror(-status)}. The NBD server "
+                    "cannot start. Check this host's free memory."
+                )
         self._mapping = mapping = ffi.gc(out[0], lib.ck_write_log_free)
         lock_memory()
         return mapping
@@ -392,7 +405,10 @@ class WriteLogClient(Closing):
                 return record
             with suppress(FileNotFoundError):
                 cause = (self._server.directory / _ERROR).read_text(encoding="utf-8", errors="replace")
-                raise HypervisorError(f"Cannot replicate the guest's disks: the NBD server did not start. {cause}")
+                raise HypervisorError(
+                    "Cannot replicate the guest's disks: the NBD server did not start. The supervisor retries; if "
+                    f"this persists, fix the cause. {cause}"
+                )
             time.sleep(RETRY_INTERVAL)
         return None
 
@@ -406,7 +422,10 @@ def fork_server(write_log: CData, parent: socket.socket, keep: list[int]) -> int
     timeout_ns = round(RING_FULL_TIMEOUT * 1e9)
     pid: int = lib.ck_nbd_server_start(write_log, parent.fileno(), keep, len(keep), MARGIN, timeout_ns)
     if pid < 0:
-        raise HypervisorError(f"Cannot fork the NBD server: {os.strerror(-pid)}.")
+        raise HypervisorError(
+            f"Cannot fork the NBD server: {os.strerror(-pid)}. Disk writes are not replicated until it runs. Check "
+            "this host's free memory and process limits."
+        )
     return pid
 
 

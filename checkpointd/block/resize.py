@@ -35,7 +35,10 @@ def sizes(uuid: str) -> dict[str, DiskSize]:
                     table.sectors * dm.SECTOR, _capacity(dm_era.volume_below(name, table))
                 )
     except OSError as error:
-        raise HypervisorError(f"Cannot read the disk sizes of guest {uuid}: {error}.") from error
+        raise HypervisorError(
+            f"Cannot read the disk sizes of guest {uuid}: {error}. Check `dmsetup status` and the kernel log, then "
+            "retry."
+        ) from error
     return found
 
 

@@ -68,7 +68,8 @@ class Daemon:
             if not self._listen(0 if ended else min(left, 0.2)) and (ended or left <= 0):
                 how = f"exited with code {self.process.returncode}" if ended else f"timed out after {timeout:.0f} s"
                 raise RigError(
-                    f"{self.name} {how} instead of {what}; its notifications: {self.notifications[-5:]}\n{self.tail()}"
+                    f"{self.name} {how} instead of {what}. Fix the cause in its log below, then retry. Its "
+                    f"notifications: {self.notifications[-5:]}\n{self.tail()}"
                 )
 
     def ready(self) -> Self:
@@ -111,7 +112,10 @@ class Daemon:
         try:
             return self.process.wait(timeout)
         except subprocess.TimeoutExpired:
-            raise RigError(f"{self.name} did not end within {timeout:.0f} s\n{self.tail()}") from None
+            raise RigError(
+                f"{self.name} did not end within {timeout:.0f} s. Check this host's load and the log below, then "
+                f"retry.\n{self.tail()}"
+            ) from None
 
     def ended(self, timeout: float) -> bool:
         """Wait for the process's end for at most `timeout` seconds, and return whether it has ended."""
@@ -185,7 +189,9 @@ class Rig(Closing):
         deadline = time.monotonic() + timeout
         while b" runs: " not in guest.log.read_bytes():
             if guest.ended(0.02) or time.monotonic() > deadline:
-                raise RigError(f"{guest.name} did not start\n{guest.tail()}")
+                raise RigError(
+                    f"{guest.name} did not start. Fix the cause in its log below, then retry.\n{guest.tail()}"
+                )
         return guest
 
     def guest(self, domid: int = 4, *arguments: str, faults: str = "") -> Daemon:

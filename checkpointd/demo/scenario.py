@@ -124,7 +124,10 @@ def _boot_from_disk(rig: Rig, info: DomainInfo, memory: str) -> None:
     deadline = time.monotonic() + DESTROY_TIMEOUT
     while hypervisor.domains():
         if time.monotonic() > deadline:
-            raise DemoError("The guest was destroyed, but its host process has not exited. Report this as a bug.")
+            raise DemoError(
+                "The guest was destroyed, but its host process has not exited. Report this as a bug, with the "
+                "archive from `checkpointd diagnose`."
+            )
         time.sleep(0.01)
     options = ("--namespace", "secondary", "--uuid", info.uuid, "--listen", str(info.config["address"]))
     rig.guest_is_up(rig.guest(DOMID, "--memory", memory, "--disk", DISK, *options))
@@ -162,7 +165,10 @@ def _check_killed(*daemons: Daemon) -> None:
     for daemon in daemons:
         if daemon.wait() != -signal.SIGKILL:
             time.sleep(CTRL_C)
-            raise DemoError(f"{daemon.name} exited before it was killed\n{daemon.tail()}")
+            raise DemoError(
+                f"{daemon.name} exited before it was killed. The demo was aborted. Fix the cause in its log below, "
+                f"then retry.\n{daemon.tail()}"
+            )
 
 
 def _report(

@@ -78,4 +78,7 @@ def available_memory() -> int:
         name, _, value = line.partition(":")
         if name == "MemAvailable":
             return int(value.split()[0]) << 10
-    raise HypervisorError(f"Cannot determine the available memory: {_MEMINFO} has no MemAvailable line.")
+    raise HypervisorError(
+        f"Cannot determine the available memory: {_MEMINFO} has no MemAvailable line. Check that the kernel's own "
+        "proc file system is mounted on /proc."
+    )

@@ -37,7 +37,9 @@ def locate(
     if record := selector.select(guest, records()):
         return DomainKey(None, record.uuid)
     names = ", ".join(f"{info.name} (domain {info.domid})" for info in existing) or "none"
-    raise NoSuchDomainError(f"No guest is named {guest}. Guests on this host: {names}.")
+    raise NoSuchDomainError(
+        f"No guest is named {guest}. Guests on this host: {names}. Specify one of them, or start the guest first."
+    )
 
 
 def locate_guest(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainKey:

@@ -120,5 +120,6 @@ class Arena:
         except BufferError as error:
             self._open()
             raise NativeError(
-                "Internal error: an arena was closed while views of it are in use. Report this as a bug."
+                "Internal error: an arena was closed while views of it are in use. Report this as a bug, with the "
+                "archive from `checkpointd diagnose`."
             ) from error

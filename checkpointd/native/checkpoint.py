@@ -89,7 +89,11 @@ class CaptureResult:
         if not status:
             return None
         if status == TOO_MANY:
-            return Problem("checkpoint-buffer-full", f"{self.dirty} dirty pages do not fit the checkpoint buffer.")
+            return Problem(
+                "checkpoint-buffer-full",
+                f"{self.dirty} dirty pages do not fit the checkpoint buffer.",
+                "If this recurs, increase --checkpoint-buffer.",
+            )
         seconds = f"{self.suspend_ns / 1e9:.1f} s"
         if self.step == "suspend" and status == -errno.ETIMEDOUT:
             return Problem(
@@ -110,7 +114,11 @@ class CaptureResult:
                 f"The guest's device model has more than {lib.CK_DEVICES_SIZE >> 10} KiB of state.",
                 "Give the guest fewer emulated devices.",
             )
-        return Problem(f"{self.step}-failed", f"Checkpoint step {self.step} failed: {os.strerror(-status)}.")
+        return Problem(
+            f"{self.step}-failed",
+            f"Checkpoint step {self.step} failed: {os.strerror(-status)}.",
+            "If this recurs, check the kernel log and `xl dmesg`.",
+        )
 
     @property
     def downtime_ns(self) -> int:
@@ -242,7 +250,10 @@ def resume_late(table: int) -> LateSuspendState:
     """Resume the guest if it has suspended after the request timed out. Raises HypervisorError."""
     status = lib.ck_resume_late(ffi.cast("void *", table))
     if status < 0 and status != -errno.ESHUTDOWN:
-        raise HypervisorError(f"Cannot resume the guest after a late suspend: {os.strerror(-status)}.")
+        raise HypervisorError(
+            f"Cannot resume the guest after a late suspend: {os.strerror(-status)}. If the guest stays suspended, "
+            "stop its primary, and run `checkpointd recover GUEST`."
+        )
     if status < 0:
         return LateSuspendState.GONE
     return LateSuspendState.RESUMED if status else LateSuspendState.PENDING
@@ -267,8 +278,8 @@ def _request(
 def _result(result: CData) -> CaptureResult:
     if result.step == lib.CK_STEP_ARENA:
         raise NativeError(
-            "Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty). Report this as a "
-            "bug."
+            "Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty). Report this as "
+            "a bug, with the archive from `checkpointd diagnose`."
         )
     numbers = {name: int(getattr(result, name)) for name in _NUMBERS}
     return CaptureResult(step=_STEPS[result.step], closed=tuple(result.closed[0 : result.nr_closed]), **numbers)

@@ -113,8 +113,15 @@ class Mappings:
 
 def _raise_failure(what: str, status: int) -> None:
     if status == -errno.EHOSTDOWN:
-        raise HostLostError(f"Cannot {what}: the guest's host is gone.")
+        raise HostLostError(
+            f"Cannot {what}: the guest's host is gone. Check with `checkpointd status` whether the guest has failed "
+            "over before you start it again."
+        )
     if status == -errno.ENOTRECOVERABLE:
-        raise DirtyLogLostError(f"Cannot {what}: p2m tracking is lost. The primary must restart to enable it again.")
+        raise DirtyLogLostError(
+            f"Cannot {what}: p2m tracking is lost. Restart `checkpointd primary` for the guest to enable it again."
+        )
     if status < 0:
-        raise HypervisorError(f"Cannot {what}: {os.strerror(-status)}.")
+        raise HypervisorError(
+            f"Cannot {what}: {os.strerror(-status)}. If this recurs, check the kernel log and this host's free memory."
+        )

@@ -49,7 +49,10 @@ class NetBuffer:
             raise ValueError(f"the output of {name} is already buffered")
         number = lib.ck_netbuf_add(self._netbuf, tap)
         if number < 0:
-            raise NativeError(f"Cannot buffer the output of {name}: {os.strerror(-number)}.")
+            raise NativeError(
+                f"Cannot buffer the output of {name}: {os.strerror(-number)}. The guest probably has too many network "
+                "interfaces. Detach one."
+            )
         self._numbers[name] = number
 
     def remove(self, name: str) -> None:

@@ -213,7 +213,12 @@ class WriteLog:
 def _check(status: int) -> None:
     if status == -errno.ENODATA:
         raise WriteLogOverflowError(
-            "The write log overflowed: the guest wrote faster than the secondary received. A disk resync follows."
+            "The write log overflowed: the guest wrote faster than the secondary received. A disk resync follows. No "
+            "action is needed unless this recurs; then check the speed of the replication link and of the "
+            "secondary's disks."
         )
     if status < 0:
-        raise NativeError("The process that logs the guest's disk writes is stalled in a write.")
+        raise NativeError(
+            "The process that logs the guest's disk writes is stalled in a write. The checkpoint is retried "
+            "automatically. If this persists, check this host's load and the kernel log."
+        )

@@ -131,7 +131,10 @@ class NetworkOutput:
 
     def _require_open(self) -> NetBuffer:
         if self._netbuf is None:
-            raise HypervisorError("The output buffer is closed.")
+            raise HypervisorError(
+                "The output buffer is closed. Using it afterwards is an internal error. Report this as a bug, with "
+                "the archive from `checkpointd diagnose`."
+            )
         return self._netbuf
 
     # ---- interfaces ----
@@ -311,4 +314,7 @@ def _ignore_if_gone(index: int) -> Iterator[None]:
         yield
     except OSError as error:
         if (name := tc.name_of(index)) is not None:
-            raise HypervisorError(f"Cannot configure output buffering on {name}: {error.strerror}.") from error
+            raise HypervisorError(
+                f"Cannot configure output buffering on {name}: {error.strerror}. Run `checkpointd check GUEST` as "
+                f"root to find the cause, and check `tc filter show dev {name} ingress`."
+            ) from error

@@ -47,10 +47,16 @@ def announce(guests: Mapping[str, str]) -> dict[str, Problem]:
     for name, mac in guests.items():
         try:
             if not _announce(name, mac):
-                pending[name] = Problem("port-not-forwarding", "The bridge port is not forwarding.")
+                pending[name] = Problem(
+                    "port-not-forwarding",
+                    "The bridge port is not forwarding.",
+                    "Check its state with `bridge link`. STP blocks a new port for up to 60 s.",
+                )
         except OSError as error:
             if tc.index_of(name) is not None:  # else the interface has gone meanwhile
-                pending[name] = Problem("announce-failed", f"The kernel returned an error: {error}.")
+                pending[name] = Problem(
+                    "announce-failed", f"The kernel returned an error: {error}.", "Check the interface with `ip link`."
+                )
     return pending
 
 

@@ -156,7 +156,9 @@ def _check_target(options: SaveOptions, info: DomainInfo) -> None:
     try:
         found = os.statvfs(directory)
     except OSError as error:
-        raise UsageError(f"{directory}: {error.strerror}") from error
+        raise UsageError(
+            f"{directory}: {error.strerror}. Nothing was saved. Choose an existing directory that this user can access."
+        ) from error
     free = found.f_bavail * found.f_frsize
     if free < needed and not path.endswith(".zst"):  # the compressed size is unknown
         raise StateError(

@@ -135,7 +135,9 @@ class SnapshotWriter:
             self._memory.maintain()
         ended = self._domain.ended()
         if ended is not None:
-            raise HypervisorError(f"The guest has ended ({ended}), so the save was aborted.")
+            raise HypervisorError(
+                f"The guest has ended ({ended}), so the save was aborted. Save the guest again when it is running."
+            )
         if problem := self._domain.problem:
             raise HypervisorError(str(problem))
 
@@ -155,7 +157,9 @@ class SnapshotWriter:
             self._check(outcome)
             # No other check during pre-copy detects a guest that has ended, or that another process has taken over.
             if (ended := self._domain.ended()) is not None:
-                raise HypervisorError(f"The guest has ended ({ended}), so the save was aborted.")
+                raise HypervisorError(
+                    f"The guest has ended ({ended}), so the save was aborted. Save the guest again when it is running."
+                )
             self._write()
             self._memory.dirty.retain(0)
             if budget.converged(outcome.pages + outcome.zeros, outcome.remaining):
@@ -179,8 +183,11 @@ class SnapshotWriter:
             return
         ended = self._domain.ended()
         if ended is not None or outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):
-            raise HypervisorError(f"The guest has ended ({ended or 'its host is gone'}), so the save was aborted.")
-        text = f"Cannot capture the guest's memory: {outcome.problem}"
+            raise HypervisorError(
+                f"The guest has ended ({ended or 'its host is gone'}), so the save was aborted. Save the guest again "
+                "when it is running."
+            )
+        text = f"Cannot capture the guest's memory: {outcome.problem} The save was aborted. Retry it."
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(text)
         raise CaptureFailedError(text)

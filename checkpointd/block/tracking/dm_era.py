@@ -63,7 +63,12 @@ def create(
             os.close(metadata)
         return dm.path_of(dm.number(name_of(device)))
     except OSError as error:
-        log.warning("Cannot track writes to %s: %s. The next resync compares the entire disk.", path, error)
+        log.warning(
+            "Cannot track writes to %s: %s. The next resync compares the entire disk. Replication is not affected. "
+            "If this recurs, check the kernel log, and that `modprobe dm-era` succeeds.",
+            path,
+            error,
+        )
         change_log.remove()
         return volume
 
@@ -80,7 +85,10 @@ def remove(device: str) -> None:
             ChangeLog.of(era_file).stop(era_file)
         except OSError as error:
             log.warning(
-                "Cannot store the fingerprint of %s: %s. The next resync may compare the entire disk.", device, error
+                "Cannot store the fingerprint of %s: %s. The next resync may compare the entire disk. No action is "
+                "needed.",
+                device,
+                error,
             )
 
 

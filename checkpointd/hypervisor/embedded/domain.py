@@ -148,7 +148,10 @@ class EmbeddedOutput:
 
     def _attached(self) -> Any:
         if self._client is None:
-            raise HypervisorError("The output buffer is detached: its domain is closed.")
+            raise HypervisorError(
+                "The output buffer is detached: its domain is closed. This is an internal error. Report this as a "
+                "bug, with the archive from `checkpointd diagnose`."
+            )
         return self._client
 
 
@@ -200,7 +203,10 @@ class EmbeddedDomain:
             reason = os.strerror(ffi.errno)
             for fd in descriptors:
                 os.close(fd)
-            raise HypervisorError(f"Cannot attach to domain {self._info.domid}: {reason}.")
+            raise HypervisorError(
+                f"Cannot attach to domain {self._info.domid}: {reason}. Check that `checkpointd guest list` shows the "
+                "guest, then retry."
+            )
         return client
 
     def _arm_faults(self) -> None:
@@ -223,7 +229,10 @@ class EmbeddedDomain:
     @property
     def table(self) -> int:
         if self._client is None:
-            raise HypervisorError("The domain is closed.")
+            raise HypervisorError(
+                "The domain is closed. Using it afterwards is an internal error. Report this as a bug, with the "
+                "archive from `checkpointd diagnose`."
+            )
         return int(ffi.cast("uintptr_t", lib.client_table(self._client)))
 
     @property

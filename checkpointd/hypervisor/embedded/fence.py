@@ -52,7 +52,9 @@ class EmbeddedFence(Fence):
             reached = self._engine is not None
             if reached and (reply.code == SOCKET_REUSED or not is_listening(Path(self._host.control))):
                 return HostProbe(True, False, "the host is running, and its guest has rebooted", another_engine=True)
-            return HostProbe(True, None, f"the host process (pid {self._host.pid}) exists but {reply.message}")
+            return HostProbe(
+                True, None, f"the host process (pid {self._host.pid}) exists. {str(reply).removesuffix('.')}"
+            )
         engine = int(reply["engine"])
         another = engine != 0 and self._engine not in (None, engine)
         which = "another" if another else "an" if engine else "no"
@@ -108,13 +110,25 @@ class EmbeddedFence(Fence):
         return bool(poll.poll(timeout * 1000))
 
     def _request(self, op: str, timeout: float) -> dict[str, Any] | Problem:
-        """Send a request to the host. Returns the reply, or a clause for probe() that says why there is none."""
+        """Send a request to the host. Returns the reply, or the reason why there is none."""
         if not self._host.control:
-            return Problem("no-control-socket", "has no control socket")
+            return Problem(
+                "no-control-socket",
+                "The guest's host has no control socket, so its state is unknown.",
+                "If the guest does not respond, kill that process.",
+            )
         try:
             with closing(protocol.connect(Path(self._host.control), timeout)) as connection:
                 if protocol.peer(connection) != self._host.pid:
-                    return Problem(SOCKET_REUSED, "no longer owns its control socket")
+                    return Problem(
+                        SOCKET_REUSED,
+                        "The guest's host no longer owns its control socket, so its state is unknown.",
+                        "Check `checkpointd guest list`.",
+                    )
                 return protocol.call(connection, {"op": op})[0]
         except (OSError, HypervisorError) as error:
-            return Problem("host-unresponsive", f"is unresponsive ({str(error).rstrip('.')})")
+            return Problem(
+                "host-unresponsive",
+                f"The guest's host is unresponsive ({str(error).rstrip('.')}).",
+                f"If that process is stopped, resume it with `kill -CONT {self._host.pid}`.",
+            )

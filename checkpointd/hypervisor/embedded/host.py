@@ -59,7 +59,9 @@ def bind(address: str, timeout: float = 0.0) -> socket.socket:
         if not 0 <= int(port) <= 65535:  # getaddrinfo takes it modulo 65536
             raise ValueError(f"there is no port {port}")
     except (ValueError, OSError) as error:
-        raise HypervisorError(f"The guest's address {address!r} is not HOST:PORT: {error}.") from error
+        raise HypervisorError(
+            f"The guest's address {address!r} is not HOST:PORT: {error}. Correct --listen."
+        ) from error
     udp = socket.socket(family, kind, protocol_)
     while True:
         try:
@@ -127,7 +129,10 @@ class GuestHost:
                 int(config["output_limit"]),
             )
             if pointer == ffi.NULL:
-                raise HypervisorError(f"Cannot create a guest of {nr_pfns} pages: {os.strerror(ffi.errno)}.")
+                raise HypervisorError(
+                    f"Cannot create a guest of {nr_pfns} pages: {os.strerror(ffi.errno)}. Free memory on this host, "
+                    "or use a smaller --memory."
+                )
             if self._volume is not None:
                 check(lib.host_add_disk(pointer, disk, *self._volume.hand_over()), "Cannot serve the guest's disk")
             if build.base_step:
@@ -180,7 +185,8 @@ class GuestHost:
                 if self._pointer.failure:
                     raise HypervisorError(
                         f"The guest's host has failed: {os.strerror(-self._pointer.failure)}. Its input log or disk "
-                        "cannot be written, or its memory holds no guest."
+                        "cannot be written, or its memory holds no guest. The guest has stopped. Check the free "
+                        "space in the run directory, then start the guest again."
                     )
                 for key, _ in self._selector.select():
                     key.data()
@@ -289,7 +295,10 @@ class GuestHost:
             case "watch-disk" | "copy-disk" as op:
                 self._require_engine(connection)
                 if self._volume is None:
-                    raise HypervisorError("This guest has no disk.")
+                    raise HypervisorError(
+                        "This guest has no disk. The engine's request for a disk is an internal error. Report this "
+                        "as a bug, with the archive from `checkpointd diagnose`."
+                    )
                 disk = ffi.addressof(self._pointer.disk)
                 if op == "watch-disk":
                     lib.disk_watch(disk)
@@ -298,21 +307,30 @@ class GuestHost:
                     lib.disk_copy(disk, regions, len(regions))
             case "next-era":
                 if self._volume is None:
-                    raise HypervisorError("This guest has no disk.")
+                    raise HypervisorError(
+                        "This guest has no disk. The engine's request for a disk is an internal error. Report this "
+                        "as a bug, with the archive from `checkpointd diagnose`."
+                    )
                 answer = {"era": lib.disk_next_era(ffi.addressof(self._pointer.disk))}
             case "pause" | "unpause" as op:
                 lib.host_pause(self._pointer, op == "pause")
             case "balloon":
                 pfns = [int(p) for p in request["pfns"]]
                 if not all(0 <= pfn < self.info.nr_pfns for pfn in pfns):
-                    raise HypervisorError(f"Invalid pfn: the pfns of this guest are from 0 to {self.info.nr_pfns - 1}.")
+                    raise HypervisorError(
+                        f"Invalid pfn: the pfns of this guest are from 0 to {self.info.nr_pfns - 1}. The balloon "
+                        "request was ignored. Repeat it with pfns in that range."
+                    )
                 self._balloon_queue.append((connection, bool(request["in"]), pfns))
                 self._next_balloon()
                 return
             case "destroy":
                 lib.host_end(self._pointer, lib.END_DESTROYED)
             case other:
-                raise HypervisorError(f"Unknown request {other!r}. The guest's host may be of another version.")
+                raise HypervisorError(
+                    f"Unknown request {other!r}. The guest's host may be of another version. Restart the guest with "
+                    "the installed release."
+                )
         self._answer(connection, answer)
 
     def _attach(self, connection: socket.socket) -> None:
@@ -354,7 +372,10 @@ class GuestHost:
 
     def _require_engine(self, connection: socket.socket) -> None:
         if connection is not self._engine:
-            raise HypervisorError("Only the attached engine may send this request.")
+            raise HypervisorError(
+                "Only the attached engine may send this request. The request was ignored. Report this as a bug, with "
+                "the archive from `checkpointd diagnose`."
+            )
 
     def _next_balloon(self) -> None:
         """Submit the next balloon request, unless one is pending. Each is one step of the guest."""

@@ -53,7 +53,10 @@ class EmbeddedRestorer:
 
     def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
         if not replica.is_complete:
-            raise StateError("Cannot start the guest: the replica is not a complete epoch.")
+            raise StateError(
+                "Cannot start the guest: the replica is not a complete epoch. This is an internal error. Report this "
+                "as a bug, with the archive from `checkpointd diagnose`."
+            )
         self.prepare(info, replica)
         assert self._incoming is not None
         try:

@@ -85,7 +85,10 @@ class EmbeddedIncoming:
     def __init__(self, info: DomainInfo, memory_fd: int, namespace: Path, state_dir: Path | None = None) -> None:
         size = os.fstat(memory_fd).st_size
         if size < info.nr_pfns * PAGE_SIZE:
-            raise HypervisorError(f"The image of {info.name} has {size} bytes, too short for {info.nr_pfns} pages.")
+            raise HypervisorError(
+                f"The image of {info.name} has {size} bytes, too short for {info.nr_pfns} pages. The guest cannot be "
+                "started from it. Report this as a bug, with the archive from `checkpointd diagnose`."
+            )
         self._nr_pfns = info.nr_pfns
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         config = {
@@ -123,7 +126,10 @@ class EmbeddedIncoming:
         """
         try:
             if len(populated) != (self._nr_pfns + 63) // 64 * 8:
-                raise HypervisorError(f"A populated bitmap of {len(populated)} bytes does not fit the guest.")
+                raise HypervisorError(
+                    f"A populated bitmap of {len(populated)} bytes does not fit the guest. The guest was not started. "
+                    "Report this as a bug, with the archive from `checkpointd diagnose`."
+                )
             answer = self._request_start((context, devices, populated), paused, term)
         except BaseException:
             self._process.kill()  # it may still be starting, and must not write to an image that will be reused
@@ -163,13 +169,22 @@ class EmbeddedIncoming:
 def _check_memory(info: DomainInfo, context: GuestContext, memory_fd: int, populated: bytes) -> None:
     """Raise HypervisorError unless the context and the RAM belong to this guest and to the same step."""
     if (context.uuid, context.nr_pfns, context.program) != (info.uuid, info.nr_pfns, info.config["program"]):
-        raise HypervisorError(f"The context belongs to another guest ({context}), not to {info.uuid}.")
+        raise HypervisorError(
+            f"The context belongs to another guest ({context}), not to {info.uuid}. The guest was not started. Report "
+            "this as a bug, with the archive from `checkpointd diagnose`."
+        )
     if not populated[0] & 1:
-        raise HypervisorError("The replica has no first page, so it holds no embedded guest.")
+        raise HypervisorError(
+            "The replica has no first page, so it holds no embedded guest. The guest was not started. Report this as "
+            "a bug, with the archive from `checkpointd diagnose`."
+        )
     with mmap.mmap(memory_fd, PAGE_SIZE, access=mmap.ACCESS_READ) as page:
         magic, step = page[:8], int.from_bytes(page[8:16], "little")
     if magic != b"CKGUEST1" or step != context.step:
-        raise HypervisorError(f"The replica is torn: its context is of step {context.step}, its memory of step {step}.")
+        raise HypervisorError(
+            f"The replica is torn: its context is of step {context.step}, its memory of step {step}. The guest was "
+            "not started. Report this as a bug, with the archive from `checkpointd diagnose`."
+        )
 
 
 def _claim(namespace: Path, domid: int) -> DomainDir:

@@ -93,19 +93,21 @@ class InputLog:
                 sound = magic == _ENTRY_MAGIC and zlib.crc32(head[:_HEAD_CRC_AT]) == head_crc
                 if not sound or zero:
                     raise StateError(
-                        f"{self.path} is damaged: no entry at byte {offset}. It cannot be replayed beyond that point."
+                        f"{self.path} is damaged: no entry at byte {offset}. It cannot be replayed beyond that point. "
+                        "Use an intact copy of the log."
                     )
                 if length > DATA_MAX:
                     raise StateError(
-                        f"{self.path} is damaged: an entry of {length} bytes at byte {offset} is invalid. It cannot be "
-                        "replayed beyond that point."
+                        f"{self.path} is damaged: an entry of {length} bytes at byte {offset} is invalid. It cannot "
+                        "be replayed beyond that point. Use an intact copy of the log."
                     )
                 data = file.read(length)
                 if len(data) < length:
                     return
                 if zlib.crc32(data) != data_crc:
                     raise StateError(
-                        f"{self.path} is damaged: wrong data at byte {offset}. It cannot be replayed beyond that point."
+                        f"{self.path} is damaged: wrong data at byte {offset}. It cannot be replayed beyond that "
+                        "point. Use an intact copy of the log."
                     )
                 yield InputEntry(step, kind, address, port, data)
                 offset += _ENTRY.size + length
@@ -124,11 +126,11 @@ def read(path: Path) -> InputLog:
         with path.open("rb") as file:
             head = file.read(_HEADER.size)
             if len(head) < _HEADER.size or head[:8] != MAGIC:
-                raise StateError(f"{path} is not an input log.")
+                raise StateError(f"{path} is not an input log. Pass the guest's input logs to --replay.")
             _, version, length, uuid, base, nr_pfns, crc, disk_blocks = _HEADER.unpack(head)
             name = file.read(length) if length <= DATA_MAX else b""
     except OSError as error:
-        raise StateError(f"{path} cannot be read: {error.strerror}.") from error
+        raise StateError(f"{path} cannot be read: {error.strerror}. Check the path and its permissions.") from error
     zeroed = _HEADER.pack(MAGIC, version, length, uuid, base, nr_pfns, 0, disk_blocks)
     if version != VERSION or zlib.crc32(zeroed + name) != crc:
         raise StateError(

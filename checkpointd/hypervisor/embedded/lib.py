@@ -61,7 +61,7 @@ HOST_POINTS = {
 def check(rc: int, doing: str) -> int:
     """Return `rc`, the result of a C function. Raises HypervisorError, prefixed with `doing`, for a negative errno."""
     if rc < 0:
-        raise HypervisorError(f"{doing}: {os.strerror(-rc)}.")
+        raise HypervisorError(f"{doing}: {os.strerror(-rc)}. Check the guest's state with `checkpointd guest list`.")
     return rc
 
 
@@ -74,23 +74,36 @@ def arm(points: Mapping[str, int], pids: Mapping[str, int], add: Callable[[Any],
         before = rule.after
         while before is not None:
             if before.point in (ENGINE_POINTS | HOST_POINTS):
-                raise UsageError(f"{failpoints.ENVIRONMENT}: nothing can wait for {before.point!r}")
+                raise UsageError(
+                    f"{failpoints.ENVIRONMENT}: nothing can wait for {before.point!r}. Correct or unset the variable."
+                )
             before = before.after
         if rule.point.startswith("hv.") and rule.point not in (ENGINE_POINTS | HOST_POINTS):
-            raise UsageError(f"{failpoints.ENVIRONMENT}: there is no point {rule.point!r}")
+            raise UsageError(
+                f"{failpoints.ENVIRONMENT}: there is no point {rule.point!r}. Correct or unset the variable."
+            )
         if rule.point not in points:
             continue
         if rule.after is not None:
-            raise UsageError(f"{failpoints.ENVIRONMENT}: {rule.point} counts from the start, after nothing")
+            raise UsageError(
+                f"{failpoints.ENVIRONMENT}: {rule.point} counts from the start, and cannot wait for another point. "
+                "Correct or unset the variable."
+            )
         acts = [action for action in rule.actions if action != "again"]
         if len(acts) > lib.FAULT_ACTIONS:
-            raise UsageError(f"{failpoints.ENVIRONMENT}: more than {lib.FAULT_ACTIONS} actions at {rule.point}")
+            raise UsageError(
+                f"{failpoints.ENVIRONMENT}: more than {lib.FAULT_ACTIONS} actions at {rule.point}. Correct or unset "
+                "the variable."
+            )
         compiled = ffi.new("struct fault_rule *")
         compiled.point, compiled.at = points[rule.point], rule.at
         compiled.again, compiled.nr_actions = "again" in rule.actions, len(acts)
         for index, action in enumerate(acts):
             if action not in pids:
-                raise UsageError(f"{failpoints.ENVIRONMENT}: {action!r} is not possible at {rule.point}")
+                raise UsageError(
+                    f"{failpoints.ENVIRONMENT}: {action!r} is not possible at {rule.point}. Correct or unset the "
+                    "variable."
+                )
             compiled.action[index] = (
                 lib.FAULT_FAIL if action == "fail" else lib.FAULT_STOP if action == "stop" else lib.FAULT_KILL
             )

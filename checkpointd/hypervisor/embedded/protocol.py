@@ -96,9 +96,15 @@ def call(connection: socket.socket, request: Message, descriptors: Sequence[int]
             "time."
         ) from None
     except OSError as error:
-        raise HostLostError(f"The guest's host is gone: {error.strerror}.") from error
+        raise HostLostError(
+            f"The guest's host is gone: {error.strerror}. Check with `checkpointd status` whether the guest has "
+            "failed over before you start it again."
+        ) from error
     if answer is None:
-        raise HostLostError("The guest's host is gone: its control socket was closed.")
+        raise HostLostError(
+            "The guest's host is gone: its control socket was closed. Check with `checkpointd status` whether the "
+            "guest has failed over before you start it again."
+        )
     message, received = answer
     if "error" in message:
         raise _KINDS.get(message.get("kind", ""), HypervisorError)(message["error"])

@@ -45,7 +45,10 @@ class GuestContext:
                 found = tail[offset : offset + length]
             offset += (length + 7) // 8 * 8
         if offset != len(tail) or len(found) != _CONTEXT.size:
-            raise HypervisorError("The saved CPU context is not that of an embedded guest: wrong records or lengths.")
+            raise HypervisorError(
+                "The saved CPU context is not that of an embedded guest: wrong records or lengths. The guest cannot "
+                "be restored. Use an image that was saved from an embedded guest."
+            )
         magic, version, _, step, nr_pfns, uuid, program = _CONTEXT.unpack(found)
         if magic != b"CKEMBCTX" or version != 1:
             raise HypervisorError(

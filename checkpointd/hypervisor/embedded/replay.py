@@ -234,7 +234,8 @@ def _run(memory: ReplayedGuest, log: inputlog.InputLog, until: int | None) -> No
             break
         if entry.step <= memory.step:
             raise StateError(
-                f"Cannot replay {log.path}: step {entry.step} comes after step {memory.step}. The log is damaged."
+                f"Cannot replay {log.path}: step {entry.step} comes after step {memory.step}. The log is damaged. Use "
+                "an intact copy."
             )
         _tick(memory, entry.step - 1, log)
         memory._track_disk(entry.kind, entry.data)  # noqa: SLF001 - as above

@@ -38,7 +38,11 @@ def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
     assert process.stdout is not None
     if not process.stdout.readline():
         cause = process.communicate()[1].strip()
-        raise HypervisorError(cause.rpartition("\n")[2] or f"The guest exited with code {process.returncode}.")
+        raise HypervisorError(
+            cause.rpartition("\n")[2]
+            or f"The guest exited with code {process.returncode}. It printed no cause. Run `checkpointd guest` in the "
+            "foreground, and check the kernel log for an out-of-memory kill."
+        )
     # Find the guest by pid, because the process may have chosen the domid.
     domains = read_domains(Path(guest.namespace))
     return process, next(info for info in domains if info.host.pid == process.pid)

@@ -82,9 +82,15 @@ class EmbeddedVolume:
         self._running = path.with_suffix(".running")
         self._change_log = ChangeLog(OwnershipStore(state_dir, namespace.name).host_dir, uuid, NAME)
         if not path.exists():
-            raise HypervisorError(f"The guest's disk {path} does not exist.")
+            raise HypervisorError(
+                f"The guest's disk {path} does not exist. The guest was not started. Restore the file, or create a "
+                "new guest with `checkpointd guest --disk SIZE`."
+            )
         if (there := geometry.measure(path).size) < size:
-            raise HypervisorError(f"The guest's disk {path} has {there} bytes, not {size}.")
+            raise HypervisorError(
+                f"The guest's disk {path} has {there} bytes, not {size}. The guest was not started. Restore the "
+                "complete file, or use the size that the disk was created with."
+            )
         self._fds = [os.open(path, os.O_RDWR | os.O_CLOEXEC)]
         try:
             _lock(self._fds[0], path)
@@ -93,7 +99,10 @@ class EmbeddedVolume:
             self._fds.append(os.open(self.era_file, os.O_RDWR | os.O_CLOEXEC))
         except OSError as error:
             self.close()
-            raise HypervisorError(f"Cannot track writes to {path}: {error}. The guest was not started.") from error
+            raise HypervisorError(
+                f"Cannot track writes to {path}: {error}. The guest was not started. Check the free space and "
+                "permissions of the state directory, then retry."
+            ) from error
         except BaseException:
             self.close()
             raise
@@ -122,7 +131,8 @@ class EmbeddedVolume:
             self._change_log.stop(self.era_file)
         except OSError as error:
             log.warning(
-                "Cannot store the fingerprint of the guest's disk: %s. The next resync may compare the entire disk.",
+                "Cannot store the fingerprint of the guest's disk: %s. The next resync may compare the entire disk. "
+                "No action is needed.",
                 error,
             )
 

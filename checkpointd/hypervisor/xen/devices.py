@@ -156,7 +156,9 @@ def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: In
         for problem in _problems(device, obstacles):
             option = _UNSAFE_OPTIONS.get(problem.code)
             if option and getattr(allow, option):
-                unprotected.append(Problem(problem.code, f"{problem.message} Allowed by --unsafe-{option}."))
+                unprotected.append(
+                    Problem(problem.code, f"{problem.message} Allowed by --unsafe-{option}. No action is needed.")
+                )
             else:
                 refused.append(problem)
     return DeviceCheck(tuple(refused), tuple(unprotected))

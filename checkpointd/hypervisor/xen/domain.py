@@ -46,7 +46,7 @@ SCAN_INTERVAL: Final = 0.05  # s
 OUTPUT_CHECK: Final = 1.0  # s; poll interval for the output path, because the kernel sends no event for a tcx program
 # A failpoint for tests. While it is armed, the engine acknowledges p2m changes but does not invalidate its mappings.
 IGNORE_P2M_CHANGES: Final = "xen.invalidate"
-_RESTART: Final = "Restart protection."
+_RESTART: Final = "Restart `checkpointd primary` for the guest."
 
 
 class Throttle:
@@ -283,7 +283,8 @@ class XenDomain:
                 os.eventfd_write(self._event, 1)
             elif self._monitor_error is not None:
                 raise HypervisorError(
-                    f"Cannot monitor domain {self._info.domid}. {self._monitor_error}"
+                    f"Cannot monitor domain {self._info.domid}. {self._monitor_error} Device changes would be missed. "
+                    "Check that `xl list` works, then restart `checkpointd primary` for the guest."
                 ) from self._monitor_error
         return self._ended
 
@@ -316,7 +317,7 @@ class XenDomain:
         try:
             self.ended()  # caches the result, because Xen is not queried after the domain is closed
         except HypervisorError as error:
-            log.error("%s", error)
+            log.error("Cannot check domain %d while detaching from it. Cleanup continues. %s", self._info.domid, error)
         domain, self._domain = self._domain, None
         left = self._undo(domain, check_error) if domain is not None else []
         left += self._detach_network()
@@ -347,7 +348,10 @@ class XenDomain:
 
     def _attached(self) -> Any:
         if self._domain is None:
-            raise HypervisorError("The domain is closed.")
+            raise HypervisorError(
+                "The domain is closed. Using it afterwards is an internal error. Report this as a bug, with the "
+                "archive from `checkpointd diagnose`."
+            )
         return self._domain
 
     @staticmethod

@@ -177,7 +177,10 @@ def inspect_host() -> XenHostFacts:
     with _opened() as xen:
         info = _Physinfo()
         if xen.ctrl.xc_physinfo(xen.handle, ctypes.byref(info)) < 0:
-            raise HypervisorError(f"Cannot query Xen for the host's physical memory: {_reason()}.")
+            raise HypervisorError(
+                f"Cannot query Xen for the host's physical memory: {_reason()}. Check that `xl info` works, and run "
+                "as root in dom0."
+            )
         cpu = _policy(xen, xen.guest.xc_cpu_policy_get_system, _HVM_MAX)
     return XenHostFacts(
         max(0, info.free_pages - info.outstanding_pages) * PAGE_SIZE,

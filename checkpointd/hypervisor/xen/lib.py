@@ -48,7 +48,8 @@ def check(rc: int, failure: str) -> int:
     """Return `rc`, or raise HypervisorError if it is a negative errno. `failure` starts the message."""
     if rc < 0:
         logged = ffi.string(lib.xen_libs_last_error()).decode(errors="replace")
-        raise HypervisorError(f"{failure}: {os.strerror(-rc)}{f' ({logged})' if logged else ''}.")
+        cause = os.strerror(-rc) + (f" ({logged})" if logged else "")
+        raise HypervisorError(f"{failure}: {cause}. If this persists, check `xl list` and `xl dmesg`.")
     return rc
 
 
@@ -128,7 +129,10 @@ class Xenstore:
     def handle(self) -> Any:
         """The `struct xen_store *`, for functions of `lib`; valid until close()."""
         if self._handle is None:
-            raise HypervisorError("The connection to xenstored is closed.")
+            raise HypervisorError(
+                "The connection to xenstored is closed. Using it afterwards is an internal error. Report this as a "
+                "bug, with the archive from `checkpointd diagnose`."
+            )
         return self._handle
 
     def read(self, path: str, transaction: int = 0) -> str | None:
@@ -210,7 +214,10 @@ class Xenstore:
             self._handle = None
 
     def _error(self, doing: str) -> HypervisorError:
-        return HypervisorError(f"xenstore: {doing}: {os.strerror(ffi.errno)}.")
+        return HypervisorError(
+            f"xenstore: {doing}: {os.strerror(ffi.errno)}. If this persists, check that xenstored responds: "
+            "`xenstore-ls /local/domain/0`."
+        )
 
 
 class Transaction:

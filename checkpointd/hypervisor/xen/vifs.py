@@ -96,7 +96,10 @@ class GuestNetwork:
             self._drain_events()
             self.output.sync_interfaces(self._names(devices))
         except (OSError, NativeError) as error:
-            raise HypervisorError(f"Cannot buffer the output of a new vif: {error}") from error
+            raise HypervisorError(
+                f"Cannot buffer the output of a new vif: {str(error).removesuffix('.')}. Check the guest's vifs with "
+                "`xl network-list`, then restart `checkpointd primary` for the guest."
+            ) from error
 
     def close(self, *, ended: bool) -> None:
         """Remove the filters if the output is unbuffered; otherwise leave it blocked. `ended`: the guest has

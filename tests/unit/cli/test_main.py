@@ -78,7 +78,7 @@ def test_invalid_usage_exits_with_code_2(argv: list[str], expected: str, capsys:
 def test_demo_with_failing_guest_prints_the_guests_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("demo", "--memory", "4KiB", "--work-dir", str(tmp_path)) == 1
     output = capsys.readouterr().err
-    assert output.startswith("checkpointd: guest4 did not start\n")
+    assert output.startswith("checkpointd: guest4 did not start. Fix the cause in its log below, then retry.\n")
     assert "--memory must be a multiple of 4KiB, from 64KiB" in output
 
 

@@ -57,7 +57,10 @@ def measure_all(config: str) -> dict[str, VolumeInfo]:
             seen = geometry.of_device(*dm.number(device)) if device else geometry.measure(path)
             found[disk] = VolumeInfo(*seen, network_name(path, geometry.ROOT))
         except OSError as error:
-            raise HypervisorError(f"Cannot access {path}, the guest's disk {disk}: {error.strerror}.") from error
+            raise HypervisorError(
+                f"Cannot access {path}, the guest's disk {disk}: {error.strerror}. Check that the volume exists and "
+                "is active (`lvs`, `lsblk`), then retry."
+            ) from error
     return found
 
 
@@ -98,7 +101,10 @@ def find_replica_volumes(config: str, remote: Mapping[str, VolumeInfo], root: Pa
 def _require_compatible(disk: str, remote: VolumeInfo, path: Path | None, root: Path) -> None:
     """Raise HypervisorError or VolumeSizeError unless `path` can hold the replica of a disk."""
     if path is None:
-        raise HypervisorError(f"The configuration from the primary has no disk {disk}.")
+        raise HypervisorError(
+            f"The configuration from the primary has no disk {disk}. The disk cannot be replicated. Check `xl list "
+            "-l` on the primary, then restart `checkpointd primary` for the guest."
+        )
     try:
         local = measure(path, root)
     except OSError as error:

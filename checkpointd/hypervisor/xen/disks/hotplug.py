@@ -53,7 +53,10 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
             f"{target} is read-only, and needs no replication. Remove `script=block-checkpointd` from it."
         )
     if not stat.S_ISBLK(_mode_of(target)) and not stat.S_ISREG(_mode_of(target)):
-        raise VolumeError(f"Cannot replicate {target}: it is neither a block device nor a raw file.")
+        raise VolumeError(
+            f"Cannot replicate {target}: it is neither a block device nor a raw file. Correct `target=` in the "
+            "guest's disk configuration."
+        )
     records = OwnershipStore(state_dir)
     if guest:
         uuid, name = guest[0].removeprefix("/vm/"), guest[1]
@@ -258,7 +261,10 @@ def _mode_of(target: str) -> int:
     try:
         return os.stat(target).st_mode
     except OSError as error:
-        raise VolumeError(f"Cannot use the volume {target}: {error.strerror}.") from error
+        raise VolumeError(
+            f"Cannot use the volume {target}: {error.strerror}. The disk was not attached. Check that the volume "
+            "exists and is active (`lvs`, `lsblk`), and check `target=` in the guest's disk configuration."
+        ) from error
 
 
 def _run(*command: str) -> list[str]:
@@ -274,5 +280,8 @@ def _run(*command: str) -> list[str]:
             f"`{' '.join(command)}` timed out after {TIMEOUT:g} s. Check the kernel log for hung storage."
         ) from None
     if done.returncode:
-        raise HypervisorError(f"`{' '.join(command)}` failed: {done.stderr.strip() or done.returncode}")
+        raise HypervisorError(
+            f"`{' '.join(command)}` failed: {done.stderr.strip().removesuffix('.') or done.returncode}. Fix that "
+            "cause, then repeat the operation. See also the logs in /var/log/xen."
+        )
     return done.stdout.splitlines()

@@ -161,12 +161,18 @@ class XenDomainOps:
         rc = self._xen.lib.xen_resume(self._libs, self._store.handle, domid)
         domain = self.query(domid) if rc else None
         if domain is not None and not domain.suspended:
-            raise HypervisorError(f"Domain {domid} was resumed, but xenstored could not be notified.")
+            raise HypervisorError(
+                f"Domain {domid} was resumed, but xenstored could not be notified. xl may miss the guest's next "
+                "shutdown. Check that xenstored responds: `xenstore-ls /local/domain/0`."
+            )
         self._xen.check(rc, f"Cannot resume domain {domid}")
 
     def notify_xenstored(self, domid: int) -> None:
         if not self._libs.xs_resume_domain(self._store.handle, domid):
-            raise HypervisorError(f"Cannot notify xenstored that domain {domid} is running.")
+            raise HypervisorError(
+                f"Cannot notify xenstored that domain {domid} is running. xl may miss the guest's next shutdown. "
+                "Check that xenstored responds: `xenstore-ls /local/domain/0`."
+            )
 
     def stop_log(self, domid: int) -> bool:
         rc = self._xen.lib.xen_log_off(self._libs, domid)
@@ -327,7 +333,8 @@ def _leave_to(
         engine_state.store(run_dir, replace(state, contested=True))
     raise HypervisorError(
         f"Domain {state.domid} has a suspend request of the dead engine, and is also in use by {saver}. Recovery "
-        "waits for that operation."
+        "waits for that operation. If the guest stays suspended after it has ended, run `checkpointd recover --domid "
+        f"{state.domid}`."
     )
 
 
@@ -387,7 +394,10 @@ def recover(
     done += result.done
     late = min(result.late, 0 if state.supervisor_running else timeout)
     if late > LATE_SUSPEND:
-        log.warning("The guest has accepted a suspend request. Waiting up to %g s to resume it.", late)
+        log.warning(
+            "The guest has accepted a suspend request. Waiting up to %g s to resume it. Do not interrupt this command.",
+            late,
+        )
     done += await_late_suspend(partial(poll_late_suspend, run_dir, state, ops), late, clock, sleep)
     if late == result.late:
         remove_stale_state(run_dir, state)

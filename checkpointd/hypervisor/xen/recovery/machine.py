@@ -321,7 +321,11 @@ class SupervisorMachine:
         return [
             self._stranded(),
             KillEngine(),
-            LogLine(logging.ERROR, f"Engine {self._pid} has not exited. Killing it."),
+            LogLine(
+                logging.ERROR,
+                f"Engine {self._pid} has not exited. Killing it. The guest is recovered automatically afterwards. If "
+                "this repeats, check the kernel log.",
+            ),
         ]
 
     def _stranded(self) -> SendToPeer:

@@ -249,7 +249,13 @@ class EngineMonitor:
         except HypervisorError as error:
             self._log_retry("Recovery", error)
             return m.CleanupFailed(frozen=isinstance(error, cleanup.IoreqServerError))
-        log.warning("Domain %d: %s.", self._domid, ", ".join(result.done) or "nothing to clean up")
+        steps = ", ".join(result.done) or "nothing to clean up"
+        log.warning(
+            "Domain %d: %s. The guest's engine has exited. If it is not restarted automatically, "
+            "check `checkpointd status`.",
+            self._domid,
+            steps,
+        )
         return m.CleanupDone(result.done, result.late)
 
     def _poll_late_suspend(self) -> m.LateSuspendResolved | None:
@@ -259,7 +265,11 @@ class EngineMonitor:
             self._log_retry("The check for a late suspend", error)
             return None
         if done:
-            log.warning("Domain %d: %s.", self._domid, ", ".join(done))
+            log.warning(
+                "Domain %d: %s. This completes the cleanup after the guest's engine. No action is needed.",
+                self._domid,
+                ", ".join(done),
+            )
         return None if done is None else m.LateSuspendResolved(done)
 
     def _unplug(self, *, invalidated: bool) -> m.UnplugDone | None:
@@ -368,7 +378,7 @@ def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None, device
         try:
             return _supervise(args, ops, devices)
         except CheckpointdError as error:
-            log.error("%s", error)
+            log.error("The supervisor of domain %d is exiting after an error. %s", args.domid, error)
             return 1
 
 
@@ -396,7 +406,9 @@ def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevi
             monitor.run()
         except Exception:
             log.exception(
-                "The supervisor of domain %d failed. Run `checkpointd recover` if the guest hangs.", args.domid
+                "The supervisor of domain %d failed. If the guest hangs, run `checkpointd recover GUEST`. Report "
+                "this as a bug, with the archive from `checkpointd diagnose`.",
+                args.domid,
             )
             # Exit even with disks: while this process exists, the engine and `recover` rely on it to resume the guest.
             # The NBD server keeps running, and the next supervisor adopts it.

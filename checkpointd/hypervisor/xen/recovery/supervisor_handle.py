@@ -168,7 +168,7 @@ class SupervisorHandle:
                 try:
                     self._on_start(pid)
                 except HypervisorError as error:  # the new supervisor runs, and needs heartbeats
-                    log.error("%s", error)
+                    log.error("The guest's new supervisor is running, but its pid could not be recorded. %s", error)
             with self._lock:
                 self._write({"heartbeat": True})
 
@@ -178,11 +178,15 @@ class SupervisorHandle:
 
     def _replace(self) -> int | None:
         """Start a supervisor in place of a dead one, and return its pid. None: that failed, and the error is logged."""
-        log.error("The guest's supervisor has died. Starting a new one.")
+        log.error("The guest's supervisor has died. Starting a new one. No action is needed unless this recurs.")
         try:
             process = self._launch()
         except (HypervisorError, OSError) as error:
-            log.error("%s", error)
+            log.error(
+                "Cannot restart the guest's supervisor. This is retried automatically. Until it succeeds, "
+                "run `checkpointd recover GUEST` after an engine crash. Cause: %s",
+                error,
+            )
             return None
         with self._lock:
             self._close_pipe()

@@ -114,7 +114,10 @@ class LocalXenDomains:
             process.stderr.close()
         if process.returncode:
             text = stderr.decode(errors="replace").strip()
-            raise HypervisorError(f"`xl destroy {domid}` failed: {text.removesuffix('.')}.")
+            raise HypervisorError(
+                f"`xl destroy {domid}` failed: {text.removesuffix('.')}. If `xl list` still shows the domain, run the "
+                "command manually."
+            )
 
     def close(self) -> None:
         self._store.close()

@@ -100,11 +100,17 @@ class Feed:
         self.committed()
         self._thread.join(limit)
         if self._thread.is_alive():
-            raise HypervisorError(f"xl did not apply epoch {self._replica.epoch} within {limit:.1f} s.")
+            raise HypervisorError(
+                f"xl did not apply epoch {self._replica.epoch} within {limit:.1f} s. Check the load of this host's "
+                "dom0, and the logs in /var/log/xen."
+            )
         if self.error is not None:
             raise HypervisorError(str(self.error)) from self.error
         if self.applied != self._replica.epoch:
-            raise HypervisorError(f"xl has applied epoch {self.applied} instead of {self._replica.epoch}.")
+            raise HypervisorError(
+                f"xl has applied epoch {self.applied} instead of {self._replica.epoch}. That domain is not started. "
+                "Report this as a bug, with the archive from `checkpointd diagnose`."
+            )
 
     def finish(self) -> int:
         """After catch_up(), let xl finish the domain, and return the domid. Also frees the pages that the guest has
@@ -141,7 +147,10 @@ class Feed:
             try:
                 self.receiver.abort()
             except (CheckpointdError, OSError) as left:
-                self.error = HypervisorError(f"{error} The incoming domain could not be destroyed. {left}")
+                self.error = HypervisorError(
+                    f"{error} The incoming domain could not be destroyed, and may still occupy memory. Check `xl "
+                    f"list`. {left}"
+                )
 
     def _feed(self) -> None:
         """Start xl and send it one epoch after another, until catch_up() is satisfied."""

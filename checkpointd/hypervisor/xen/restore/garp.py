@@ -39,7 +39,11 @@ def announce(domains: DomainControl, domid: int) -> None:
     try:
         threading.Thread(target=repeat, args=(interfaces,), name="announcer", daemon=True).start()
     except RuntimeError as error:  # out of threads
-        log.warning("Cannot send gratuitous ARP: %s. Switches learn the new location when the guest sends.", error)
+        log.warning(
+            "Cannot send gratuitous ARP: %s. Switches learn the new location when the guest sends. If the guest is "
+            "unreachable, send a ping from its console.",
+            error,
+        )
 
 
 def _send(interfaces: Mapping[str, str]) -> Mapping[str, Problem]:
@@ -83,7 +87,8 @@ def repeat(
         # The vif of an HVM guest without PV drivers never connects. Its emulated NIC is announced instead.
         if name + EMULATED not in found or name + EMULATED in pending:
             log.warning(
-                "Could not announce %s within %g s. Switches learn the new location when the guest sends a packet. %s",
+                "Could not announce %s within %g s. Switches learn the new location when the guest sends a packet. "
+                "If the guest is unreachable, check `bridge link`, and send a ping from its console. %s",
                 name,
                 MAX_DURATION,
                 reason,

@@ -119,7 +119,12 @@ class UuidReservation:
             orphans = self._checked()
         for found in orphans:
             self._checked()  # again: an operator may have unpaused it during the previous `xl destroy`
-            log.warning("%s: Destroying orphaned domain %d (%s).", self._uuid, found.domid, found.name)
+            log.warning(
+                "%s: Destroying orphaned domain %d (%s), which an earlier restore left paused. No action is needed.",
+                self._uuid,
+                found.domid,
+                found.name,
+            )
             self._domains.destroy(found.domid, self._limits.destroy)
         self._incoming_files.write(self._uuid)
         self.made = True
@@ -142,7 +147,13 @@ class UuidReservation:
         if not any(self._domains.has_name(name) for name in (wanted, wanted + INCOMING)):
             return wanted
         own = f"{wanted}-{self._uuid[:8]}"
-        log.warning("%s: Another local guest is named %s. After a failover this guest is %s.", self._uuid, wanted, own)
+        log.warning(
+            "%s: Another local guest is named %s. After a failover this guest is %s. Replication is not affected. No "
+            "action is needed, unless your tools depend on the name.",
+            self._uuid,
+            wanted,
+            own,
+        )
         return own
 
     def started(self, builder: HostIdentity | None, domid: int | None = None) -> None:
@@ -176,7 +187,9 @@ def stop_builder(builder: HostIdentity, grace: float, limits: XlTimeouts) -> Non
     try:
         if watch.gone(grace) is not False:  # None: it is from an earlier boot
             return
-        log.error("Killing xl (pid %d), which an earlier secondary process left running.", builder.pid)
+        log.error(
+            "Killing xl (pid %d), which an earlier secondary process left running. No action is needed.", builder.pid
+        )
         with suppress(ProcessLookupError):
             os.killpg(builder.pid, signal.SIGKILL)  # xl is a process group leader
         if not watch.gone(limits.kill):
@@ -238,19 +251,26 @@ class FailoverResumer:
         try:
             stop_builder(builder, self._limits.exit, self._limits)
         except HypervisorError as error:
-            log.error("%s", error)  # a killed xl that is stuck in the kernel cannot change the domain
+            log.error(
+                "The failover continues without waiting for xl. %s", error
+            )  # a killed xl that is stuck in the kernel cannot change the domain
 
     def _unpause(self, record: FailoverRecord, found: DomainEntry) -> None:
         """Record FINISHED, and unpause the domain unless it is to stay paused."""
         log.warning(
-            "%s: Resuming the interrupted failover to epoch %d (phase %s). Domain %d holds the complete epoch.",
+            "%s: Resuming the interrupted failover to epoch %d (phase %s). Domain %d holds the complete epoch. No "
+            "action is needed.",
             record.uuid,
             record.epoch,
             record.phase,
             found.domid,
         )
         if record.phase is FailoverPhase.SEALED:
-            log.warning("%s: Pages that the guest has ballooned out since the full sync remain allocated.", record.uuid)
+            log.warning(
+                "%s: Pages that the guest has ballooned out since the full sync remain allocated. The failover "
+                "continues. The guest may be unable to balloon up until it is restarted.",
+                record.uuid,
+            )
         self._failover_log.advance(record.uuid, FailoverPhase.FINISHED)
         failpoints.point("xl.before-release")
         self._incoming_files.remove(record.uuid)

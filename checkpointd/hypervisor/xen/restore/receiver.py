@@ -303,7 +303,9 @@ class XlReceiver:
             poll.register(descriptor, events)
         ready = dict(poll.poll(None if timeout is None else max(0.0, timeout) * 1000))
         if self._interrupt in ready:
-            raise InterruptedFeedError("The feed was interrupted.")
+            raise InterruptedFeedError(
+                "The feed was interrupted. The secondary is discarding this warm domain. No action is needed."
+            )
         if self._exited in ready:
             assert self._process is not None, "it has a pidfd"
             code = self._process.wait()
@@ -331,9 +333,18 @@ class XlReceiver:
         if found is None:
             raise self._failed(f"exited successfully, but domain {self.domid} does not exist")
         if not found.paused:
-            log.warning("Domain %d is already running: another process has unpaused it.", found.domid)
+            log.warning(
+                "Domain %d is already running: another process has unpaused it. The failover continues. Check on the "
+                "guest's console that it works.",
+                found.domid,
+            )
         if found.name.endswith(INCOMING):
-            log.warning("xl could not rename domain %d (%s). Use `xl rename`.", found.domid, found.name)
+            log.warning(
+                "xl could not rename domain %d (%s). The failover continues. Remove the name's suffix with `xl "
+                "rename DOMID NAME`.",
+                found.domid,
+                found.name,
+            )
         self._close_descriptors(self._process)
         return found.domid
 
@@ -355,7 +366,12 @@ class XlReceiver:
             for pfns in gone:
                 self._domains.drop_pages(self.domid, pfns)
         except HypervisorError as error:
-            log.warning("Could not shrink domain %d to its ballooned size. %s", self.domid, error)
+            log.warning(
+                "Could not shrink domain %d to its ballooned size. The failover continues, but the guest may be "
+                "unable to balloon up until it is restarted. %s",
+                self.domid,
+                error,
+            )
 
     def release(self) -> None:
         """Remove the extra pause. The guest runs unless another process has paused it too. Raises HypervisorError."""
@@ -446,7 +462,10 @@ class XlReceiver:
         if self._listener is not None and self._process is not None and self._process.poll() is not None:
             self._listener.join(STDERR_TIMEOUT)
         output = f" Last output: {' | '.join(self._lines).removesuffix('.')}." if self._lines else ""
-        return HypervisorError(f"The xl receiver for {self.uuid} {what}.{output}")
+        return HypervisorError(
+            f"The xl receiver for {self.uuid} {what}. If this recurs, check the logs in /var/log/xen, and the free "
+            f"memory in `xl info`.{output}"
+        )
 
 
 def duplicate_uuid(found: DomainEntry, uuid: str) -> HypervisorError:

@@ -138,7 +138,10 @@ class XlRestorer:
         most.
         """
         if not replica.is_complete:
-            raise StateError("Cannot start the guest: the replica does not hold a complete epoch.")
+            raise StateError(
+                "Cannot start the guest: the replica does not hold a complete epoch. This is an internal error. "
+                "Report this as a bug, with the archive from `checkpointd diagnose`."
+            )
         self._failover_log.advance(info.uuid, FailoverPhase.FEEDING, domid=None)
         memory = max(info.ram_pages, replica.populated.count()) * PAGE_SIZE
         warm = self._feed
@@ -149,7 +152,12 @@ class XlRestorer:
             try:
                 return self._finish(warm, info, limit, paused=paused)
             except (CheckpointdError, OSError) as error:
-                log.error("%s: The warm domain failed. Building a domain from the replica image. %s", info.uuid, error)
+                log.error(
+                    "%s: The warm domain failed. Building a domain from the replica image. The failover continues "
+                    "automatically, but takes longer. %s",
+                    info.uuid,
+                    error,
+                )
                 self._reset()
         limit = max_setup_time(self._limits) + max_feed_time(self._limits, memory, 1)
         with self._builders:
@@ -188,6 +196,7 @@ class XlRestorer:
             "restore-failing",
             f"xl has applied no epoch in {failures} attempts, so a failover is likely to fail. Replication continues, "
             f"and xl is restarted every {RESTART:g} s. Last error: {cause}",
+            "Fix the cause of that error on the secondary. Its log has xl's output.",
         )
 
     def discard(self) -> None:
@@ -268,8 +277,16 @@ class XlRestorer:
 
 
 def _no_warm_domain(cause: Exception | None) -> Problem:
-    return Problem("no-warm-domain", f"There is no warm domain, so a failover would take longer. {cause}")
+    return Problem(
+        "no-warm-domain",
+        "There is no warm domain, so a failover would take longer. Replication continues, and building one is "
+        f"retried automatically. {cause}",
+    )
 
 
 def _not_destroyed(cause: Exception) -> Problem:
-    return Problem("warm-domain-not-destroyed", f"Could not destroy the warm domain. {cause}")
+    return Problem(
+        "warm-domain-not-destroyed",
+        f"Could not destroy the warm domain. {cause}",
+        "If `xl list` still shows the guest's paused --incoming domain, run `xl destroy` on it.",
+    )

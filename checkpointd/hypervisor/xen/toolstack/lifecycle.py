@@ -253,14 +253,16 @@ def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIME
                 start_new_session=True,  # Ctrl-C must not interrupt a half-built domain
             )
         except OSError as error:
-            raise HypervisorError(f"Cannot run `{words}`: {error.strerror}.") from error
+            raise HypervisorError(
+                f"Cannot run `{words}`: {error.strerror}. Check that the program is installed and in the daemon's PATH."
+            ) from error
         except subprocess.TimeoutExpired:
             raise HypervisorError(
                 f"`{words}` timed out after {limit:g} s. Check `xl list` and the logs in /var/log/xen."
             ) from None
         if done.returncode:
             cause = _read(errors).strip() or f"exit code {done.returncode}"
-            raise HypervisorError(f"`{words}` failed: {cause.removesuffix('.')}.")
+            raise HypervisorError(f"`{words}` failed: {cause.removesuffix('.')}. See the logs in /var/log/xen.")
         return _read(output)
 
 

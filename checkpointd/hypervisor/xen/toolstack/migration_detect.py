@@ -25,7 +25,10 @@ def is_guest(name: str, *, promoted: bool) -> bool:
     the INCOMING suffix if another domain has its name. Raises HypervisorError while the domain has no name.
     """
     if name == NAMELESS:
-        raise HypervisorError("xl is creating or destroying the guest's domain.")
+        raise HypervisorError(
+            "xl is creating or destroying the guest's domain. Its state is not known yet. Try again when `xl list` "
+            "no longer shows a domain named (null)."
+        )
     return not name.endswith((AWAY,) if promoted else (INCOMING, AWAY))
 
 

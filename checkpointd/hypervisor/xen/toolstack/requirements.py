@@ -450,7 +450,8 @@ def check_can_restore(
         return Problem(
             "requirements-missing",
             f"The guest's configuration requires what this host does not have: {', '.join(absent)}.",
-            "Provide the missing items on this host.",
+            "A failover would fail. Create or install the missing items on this host, or remove them from the "
+            "guest's configuration.",
         )
     try:
         run(xl, "list", "0", timeout=timeout)

@@ -122,7 +122,9 @@ def _listing(domid: int, xl: str, timeout: float) -> str:
         return run(xl, "list", "-l", str(domid), timeout=timeout)
     except HypervisorError as error:
         if "does not exist" in str(error) or "invalid domain identifier" in str(error):
-            raise NoSuchDomainError(f"There is no domain {domid}. {error}") from None
+            raise NoSuchDomainError(
+                f"There is no domain {domid}. Find the guest's current ID with `xl list`. {error}"
+            ) from None
         raise
 
 
@@ -143,5 +145,8 @@ def run(*command: str, timeout: float) -> str:
         ) from None
     if done.returncode:
         cause = done.stderr.strip() or f"exit code {done.returncode}"
-        raise HypervisorError(f"`{' '.join(command)}` failed: {cause.removesuffix('.')}.")
+        raise HypervisorError(
+            f"`{' '.join(command)}` failed: {cause.removesuffix('.')}. If this persists, run the command manually as "
+            "root, and check the logs in /var/log/xen."
+        )
     return done.stdout

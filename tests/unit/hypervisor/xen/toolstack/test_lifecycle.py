@@ -294,7 +294,7 @@ def test_recreate_destroys_and_creates_through_libxl(libraries: Path) -> None:
 def test_recreate_reports_libxl_error(libraries: Path, name: str, step: str) -> None:
     done = recreated(libraries, json.dumps({"c_info": {"name": name}}))
     assert (done.returncode, done.stdout) == (3, "")
-    assert done.stderr.endswith(f"libxl failed to {step}.\n")
+    assert done.stderr.endswith(f"libxl failed to {step}. See the logs in /var/log/xen.\n")
     assert "unpause" not in done.stderr
 
 
