@@ -1,6 +1,7 @@
 """The commands `failover`, `standalone` and `discard`.
 
-Each goes to the daemon that has the guest. If there is none, checkpointd.admin.overrides changes the guest's records.
+Each goes to the daemon that has the guest. If there is none, checkpointd.admin.ownership_overrides changes the guest's
+records.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import daemons, overrides
+from checkpointd.admin import daemons, ownership_overrides
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
@@ -22,12 +23,14 @@ if TYPE_CHECKING:
     from checkpointd.daemon.registry import DaemonEntry
 
 
-def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> overrides.OverrideReport:
+def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> ownership_overrides.OverrideReport:
     """Resume a guest from its memory replica without fencing, or else promote its replica disks."""
     secondary, replica = daemons.find(run_dir, ReplicaStatus, name) or (None, None)
     if secondary and replica and replica.confirmable:
         return _resume_replica(secondary, replica)
-    guest = overrides.find(state_dir, replica.uuid if replica else name, namespace, lambda guest: guest.is_standby)
+    guest = ownership_overrides.find(
+        state_dir, replica.uuid if replica else name, namespace, lambda guest: guest.is_standby
+    )
     if replica and not guest.is_standby and guest.record.promoted and not replica.inactive:
         raise OwnershipError(
             f"{guest.quoted} has already failed over to this host (state {replica.state}). Nothing was changed. If "
@@ -41,39 +44,39 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
     if secondary:
         reason = "an operator is starting the guest from its disks"
         send_command(secondary, "release", guest=guest.record.uuid, reason=reason, replica=False)
-    return overrides.promote_disks(guest)
+    return ownership_overrides.promote_disks(guest)
 
 
-def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> overrides.OverrideReport:
+def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership_overrides.OverrideReport:
     now = time.time()
     send_command(secondary, "failover", guest=replica.uuid)
     acked = None if replica.epoch_age_ns is None else now - replica.epoch_age_ns / SECOND
-    report = overrides.OverrideReport(
+    report = ownership_overrides.OverrideReport(
         f"{replica.name} is starting on this host. `checkpointd status` shows when it is running",
-        f"memory and disks of epoch {replica.committed_epoch}, {overrides.age(acked)}",
+        f"memory and disks of epoch {replica.committed_epoch}, {ownership_overrides.age(acked)}",
         [f"no heartbeat has arrived from {replica.peer} for {(replica.last_heartbeat_age_ns or 0) // SECOND} s"],
-        [overrides.peer_is_off(replica.peer or "")],
+        [ownership_overrides.peer_is_off(replica.peer or "")],
     )
     if replica.suspect:
         report.unverified.append(f"that the replica is correct: {replica.suspect.message.removesuffix('.')}")
     return report
 
 
-def standalone(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> overrides.OverrideReport:
+def standalone(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> ownership_overrides.OverrideReport:
     """Let a running guest continue without its secondary, or else let a stopped one boot on this host."""
     if found := daemons.find(run_dir, PrimaryStatus, name):
         return _continue_primary(*found)
-    guest = overrides.find(state_dir, name, namespace, lambda guest: not guest.is_standby)
+    guest = ownership_overrides.find(state_dir, name, namespace, lambda guest: not guest.is_standby)
     secondary = daemons.find(run_dir, ReplicaStatus, guest.record.uuid)
     if guest.is_standby and secondary and not secondary[1].inactive:
         raise OwnershipError(
             f"This host is the secondary of {guest.quoted}. Nothing was changed. To start the guest from the replica, "
             f"run `checkpointd failover {guest.quoted} --force`."
         )
-    return overrides.standalone(guest, run_dir)
+    return ownership_overrides.standalone(guest, run_dir)
 
 
-def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> overrides.OverrideReport:
+def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_overrides.OverrideReport:
     if not status.confirmable:
         raise OwnershipError(
             f"The primary of {status.name} is not waiting for a lost secondary (state {status.state}). Nothing was "
@@ -81,11 +84,11 @@ def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> overrides.
         )
     idle_ns = send_command(primary, "standalone", guest=status.uuid)
     period = f"for {idle_ns // SECOND} s" if idle_ns else "since this primary was started"
-    return overrides.OverrideReport(
+    return ownership_overrides.OverrideReport(
         f"{status.name} continues here, unprotected until a secondary is reachable again",
         "that of the running guest",
         [f"no message has arrived from the secondary at {status.peer} {period}"],
-        [overrides.peer_is_off(status.peer or "")],
+        [ownership_overrides.peer_is_off(status.peer or "")],
     )
 
 
@@ -93,7 +96,7 @@ def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> overrides.
 class DiscardPlan:
     """What `discard` would do, for the operator to confirm."""
 
-    guest: overrides.StoredGuest
+    guest: ownership_overrides.StoredGuest
     losses: list[str]
     secondary: DaemonEntry | None  # the daemon that must release the guest first
 
@@ -105,19 +108,19 @@ class DiscardPlan:
         if self.secondary:
             reason = "an operator has discarded it"
             send_command(self.secondary, "release", guest=self.guest.record.uuid, reason=reason, replica=True)
-        overrides.discard(self.guest)
+        ownership_overrides.discard(self.guest)
 
 
 def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> DiscardPlan:
     """Prepare to discard this host's copy of a guest. Raises OwnershipError if the guest is running here."""
     # No copy is preferred: on a machine that has both roles, the operator must specify the one to discard.
-    guest = overrides.find(state_dir, name, namespace, lambda guest: False)
+    guest = ownership_overrides.find(state_dir, name, namespace, lambda guest: False)
     if running := guest.running(run_dir):
         raise OwnershipError(
             f"{guest.quoted} is running on this host as domain {running[1].domid}. Nothing was discarded. Shut it "
             "down or destroy it first."
         )
-    losses = overrides.losses(guest)
+    losses = ownership_overrides.losses(guest)
     secondary, replica = daemons.find(run_dir, ReplicaStatus, guest.record.uuid) or (None, None)
     # The secondary may use another namespace than this record.
     if replica is None or replica.host_dir != str(guest.records.host_dir.absolute()):

@@ -91,16 +91,18 @@ def _list(state_dir: Path) -> None:
 
 
 def _assign(args: argparse.Namespace) -> None:
-    from checkpointd.admin import overrides  # imported late, because the hotplug scripts must start quickly
+    from checkpointd.admin import ownership_overrides  # imported late, because the hotplug scripts must start quickly
 
     records = OwnershipStore(args.state_dir)
     try:
-        guest = overrides.StoredGuest(records, records.load(str(UUID(args.guest))))
+        guest = ownership_overrides.StoredGuest(records, records.load(str(UUID(args.guest))))
     except ValueError:
-        guest = overrides.find(args.state_dir, args.guest, None, lambda guest: guest.records.namespace is None)
+        guest = ownership_overrides.find(
+            args.state_dir, args.guest, None, lambda guest: guest.records.namespace is None
+        )
     for path in (volume.absolute() for volume in args.volume):
         if args.action == "assign":
-            print(overrides.assign(guest.records, guest.record.uuid, path))
+            print(ownership_overrides.assign(guest.records, guest.record.uuid, path))
         else:
-            overrides.unassign(guest, path)
+            ownership_overrides.unassign(guest, path)
             print(f"{path} is no longer assigned to {guest.quoted}.")

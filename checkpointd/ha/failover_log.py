@@ -90,8 +90,10 @@ def interrupted(failover: FailoverRecord) -> Problem:
     return Problem(
         "failover-interrupted",
         f"{cause} Epoch {failover.epoch} is lost, and the guest is not started.",
-        f"Start the guest on {failover.address}, and protect it again. If that host is lost, run `checkpointd failover "
-        f"{shlex.quote(failover.name)} --force` here. On Xen, `xl list` may show a leftover paused domain.",
+        f"Start the guest on {failover.address} unless it is still running there, and protect it again. If that host "
+        "is lost, make sure that it is powered off. Then, on this host, destroy any leftover paused domain of the "
+        f"guest (Xen: `xl destroy`), run `checkpointd failover {shlex.quote(failover.name)} --force`, and start the "
+        "guest.",
     )
 
 

@@ -165,7 +165,7 @@ def query_peer(
     except OSError as error:
         return _unreachable(f"{peer.host} is unreachable ({error.strerror or error}).")
     # Imported late: a failover waits for the hotplug scripts, and needs no query.
-    from checkpointd.wire import request
+    from checkpointd.wire import one_shot_client
     from checkpointd.wire.keys import KeyStore, loopback_pair
     from checkpointd.wire.messages import StartReply, StartRequest
     from checkpointd.wire.sockets import Endpoint, is_loopback, new_context
@@ -175,7 +175,7 @@ def query_peer(
     try:
         keys = loopback_pair(directory)[0] if is_loopback(peer.host) else KeyStore(directory / "primary")
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
-        with request.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
+        with one_shot_client.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
             message = StartRequest(record.uuid, record.generations, domain, discarded)
             return connection.request(message, StartReply, REPLY_TIMEOUT).objection
     except (CheckpointdError, ValueError) as error:

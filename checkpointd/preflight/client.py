@@ -10,7 +10,7 @@ from checkpointd.preflight.facts import PeerFacts
 from checkpointd.util.problem import Problem
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.messages import CheckReply, CheckRequest
-from checkpointd.wire.request import connect
+from checkpointd.wire.one_shot_client import connect
 
 if TYPE_CHECKING:
     from checkpointd.wire.keys import KeyPair

@@ -199,7 +199,8 @@ class KeyStore:
     def _path(self, name: str) -> Path:
         if not _NAME.fullmatch(name):
             raise KeyFileError(
-                f"{name!r} is not a valid peer name. Use up to 64 letters, digits, '.', ':', '_' or '-'."
+                f"{name!r} is not a valid peer name. Use up to 64 letters, digits, '.', ':', '_' or '-', starting "
+                "with a letter or a digit."
             )
         return self._trusted / f"{name}.key"
 

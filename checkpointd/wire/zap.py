@@ -98,7 +98,7 @@ class Authenticator:
             self._logged_keys.add(key)
             log.warning(
                 "Denied a connection from %s: the key %s is not trusted. If that host is one of your primaries, run "
-                "`checkpointd keys trust --role secondary`.",
+                "`checkpointd keys trust --role secondary NAME 'KEY'` with its name and this key.",
                 request[1].decode("ascii", "replace"),
                 key.decode("ascii"),
             )

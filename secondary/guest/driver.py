@@ -30,7 +30,7 @@ from checkpointd.secondary.guest.monitor import FailoverMonitor
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.peer import MAX_UNREACHABLE_NS
+from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.receive.receiver import EpochReceiver
 from checkpointd.secondary.replica.digests import DigestSender

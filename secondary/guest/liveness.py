@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.secondary.machine.failure_detector import FailureDetector
-from checkpointd.secondary.machine.peer import EngineStatus
+from checkpointd.secondary.machine.peer_state import EngineStatus
 from checkpointd.util.domain_info import is_on
 from checkpointd.wire.contact import LastContact
 

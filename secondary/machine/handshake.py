@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.secondary.machine.peer import EngineStatus
+from checkpointd.secondary.machine.peer_state import EngineStatus
 from checkpointd.secondary.machine.states import PROMOTED, REPLICATING, FailoverStep, MachineState, SecondaryState
 from checkpointd.util.problem import Problem
 

@@ -41,7 +41,7 @@ from checkpointd.ha.ownership import Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import handshake, invariants, problems
-from checkpointd.secondary.machine.peer import CompetingEngine, EngineStatus, OldGuestStatus
+from checkpointd.secondary.machine.peer_state import CompetingEngine, EngineStatus, OldGuestStatus
 from checkpointd.secondary.machine.states import (
     PROMOTED,
     REPLICATING,

@@ -7,7 +7,7 @@ from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.secondary.machine import problems
-from checkpointd.secondary.machine.peer import OldGuestStatus, PeerState
+from checkpointd.secondary.machine.peer_state import OldGuestStatus, PeerState
 
 if TYPE_CHECKING:
     from checkpointd.ha.ownership import Ownership

@@ -166,8 +166,8 @@ class Image:
         if missing and self._reserved.count() + len(missing) > limit:
             raise NoSpaceError(
                 f"The guest has scattered its {self.max_pages * PAGE_SIZE >> 20} MiB of memory over its address space. "
-                f"Its replica would exceed {limit * EXTENT_BYTES >> 20} MiB. Restart the guest, or use "
-                "--replica-storage disk."
+                f"Its replica would exceed {limit * EXTENT_BYTES >> 20} MiB, the limit for a guest of that size. "
+                "Restart the guest to compact its memory."
             )
         for extent, offset, length in missing:
             try:

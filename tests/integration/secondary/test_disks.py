@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.admin import overrides
+from checkpointd.admin import ownership_overrides
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.domain_info import EndReason
@@ -89,7 +89,7 @@ def test_volume_replaced_while_down_is_overwritten_only_after_discard(lab: Secon
     assert refused.wait(m.Refused).code == "split-brain"
     assert volume(lab) == b"?" * 512
     refused.close()
-    overrides.discard(overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
+    ownership_overrides.discard(ownership_overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
     again = lab.engine(session=9, info=GUEST)
     assert again.wait(m.HelloAck).disks.epoch == 0, "all has to be compared"
 
@@ -167,7 +167,9 @@ def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, cop
     for each in lab.engines:
         each.close()
     until(released, "the release of its volumes")
-    report = overrides.promote_disks(overrides.find(lab.directory, GUEST.uuid, None, lambda _: True))
+    report = ownership_overrides.promote_disks(
+        ownership_overrides.find(lab.directory, GUEST.uuid, None, lambda _: True)
+    )
     assert "the disks of epoch 2," in report.data
     assert volume(lab) == X
 

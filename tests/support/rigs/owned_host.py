@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 from itertools import count
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import overrides
+from checkpointd.admin import ownership_overrides
 from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.block.volume import identity
 from checkpointd.ha import start_gate
@@ -36,8 +36,8 @@ class OwnedHost:
         return self.records.load(WEB)
 
     @property
-    def guest(self) -> overrides.StoredGuest:
-        return overrides.StoredGuest(self.records, self.record)
+    def guest(self) -> ownership_overrides.StoredGuest:
+        return ownership_overrides.StoredGuest(self.records, self.record)
 
     def change(self, change: Callable[[Ownership], Ownership]) -> None:
         self.records.update(WEB, change)

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.admin import overrides
+from checkpointd.admin import ownership_overrides
 from checkpointd.cli import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
@@ -72,7 +72,7 @@ class Shell(OwnedHost):
 @pytest.fixture
 def shell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Shell]:
     monkeypatch.setattr(registry, "elsewhere", list)
-    monkeypatch.setattr(overrides, "choose_hypervisor", lambda *_: Mock(domains=list))
+    monkeypatch.setattr(ownership_overrides, "choose_hypervisor", lambda *_: Mock(domains=list))
     with ExitStack() as stack:
         yield Shell(tmp_path, stack, capsys)
 
@@ -154,7 +154,9 @@ def test_discard_on_a_terminal_needs_the_name(
 
 
 def test_discard_running_guest_is_refused(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overrides, "choose_hypervisor", lambda *_: Mock(domains=lambda: [Mock(uuid=WEB, domid=4)]))
+    monkeypatch.setattr(
+        ownership_overrides, "choose_hypervisor", lambda *_: Mock(domains=lambda: [Mock(uuid=WEB, domid=4)])
+    )
     shell.boot()
     assert shell.run("discard", "web", "--yes") == OwnershipError.exit_code
     assert shell.record.volumes[0].content is VolumeContent.GUEST

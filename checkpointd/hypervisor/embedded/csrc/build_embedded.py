@@ -27,7 +27,9 @@ def headers(*names: str) -> str:
 ffi = FFI()
 ffi.cdef(declared["table_and_modes"]() + declared["struct"]("ck_output", SHARED_DIR / "output.h"))
 ffi.cdef(declared["struct"]("ck_packet_ring_state", SHARED_DIR / "packet_ring.h"))
-ffi.cdef(declared["constants"](headers("control.h", "fault.h", "guest.h")) + declared["types"](headers("fault.h")))
+ffi.cdef(
+    declared["constants"](headers("control.h", "failpoints.h", "guest.h")) + declared["types"](headers("failpoints.h"))
+)
 for name in ("program", "step_result", "disk_request"):
     ffi.cdef(declared["struct"](name, HERE / "guest.h"))
 # Python sees only these members of the other structs. The compiler fills in the rest.

@@ -10,7 +10,7 @@
 #include "../../../csrc/hypervisor.h"
 #include "../../../csrc/output.h"
 #include "control.h"
-#include "fault.h"
+#include "failpoints.h"
 
 struct client;
 

@@ -16,7 +16,7 @@
 #include <stdint.h>
 
 #include "../../../csrc/write_log.h"
-#include "fault.h"
+#include "failpoints.h"
 #include "guest.h"
 
 struct disk {

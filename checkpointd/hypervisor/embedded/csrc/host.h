@@ -8,7 +8,7 @@
 #define EMBEDDED_HOST_H
 
 #include "disk.h"
-#include "fault.h"
+#include "failpoints.h"
 #include "guest.h"
 #include "machine.h"
 #include "mapper.h"

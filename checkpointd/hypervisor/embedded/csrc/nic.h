@@ -14,7 +14,7 @@
 #include <sys/socket.h>
 
 #include "control.h"
-#include "fault.h"
+#include "failpoints.h"
 
 struct nic {
     int udp;                /* owned */

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
-from checkpointd.secondary.machine.peer import EngineStatus
+from checkpointd.secondary.machine.peer_state import EngineStatus
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.wire.messages import Heartbeat
 

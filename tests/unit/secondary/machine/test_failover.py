@@ -17,7 +17,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.peer import MAX_UNREACHABLE_NS
+from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from tests.support.rigs.secondary_machine import (
     DEAD,
     ENGINE_GONE,

@@ -2,8 +2,8 @@
  * Failpoints in C. util/failpoints.py parses the rules. Without rules, a failpoint costs one comparison. Each failpoint
  * is reached by one thread only, so rules need no lock.
  */
-#ifndef EMBEDDED_FAULT_H
-#define EMBEDDED_FAULT_H
+#ifndef EMBEDDED_FAILPOINTS_H
+#define EMBEDDED_FAILPOINTS_H
 
 #include <stdint.h>
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.admin import overrides
+from checkpointd.admin import ownership_overrides
 from checkpointd.block.superblock import EpochId
 from checkpointd.ha import start_gate
 from checkpointd.ha.arbiter import RefusalCode
@@ -44,7 +44,7 @@ def host(tmp_path: Path) -> OwnedHost:
 def hypervisor(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """A Xen host, without domains unless the test sets some."""
     made = Mock(domains=list)
-    monkeypatch.setattr(overrides, "choose_hypervisor", lambda *_: made)
+    monkeypatch.setattr(ownership_overrides, "choose_hypervisor", lambda *_: made)
     return made
 
 
@@ -56,19 +56,19 @@ def peer(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return query
 
 
-def standalone(host: OwnedHost) -> overrides.OverrideReport:
-    return overrides.standalone(host.guest, host.state_dir)
+def standalone(host: OwnedHost) -> ownership_overrides.OverrideReport:
+    return ownership_overrides.standalone(host.guest, host.state_dir)
 
 
 def test_find_unknown_or_ambiguous_guest_is_refused(host: OwnedHost) -> None:
     with pytest.raises(UsageError, match="no ownership record of web"):
-        overrides.find(host.state_dir, "web", None, lambda _: True)
+        ownership_overrides.find(host.state_dir, "web", None, lambda _: True)
     host.stand_by()
     OwnershipStore(host.state_dir, "a").update(WEB, lambda old: replace(old, name="web"))
     with pytest.raises(UsageError, match=r"2 records .* --namespace a"):
-        overrides.find(host.state_dir, "web", None, lambda _: False)
-    assert overrides.find(host.state_dir, WEB, None, lambda guest: guest.is_standby).record == host.record
-    assert overrides.find(host.state_dir, "web", "a", lambda guest: guest.is_standby).records.namespace == "a"
+        ownership_overrides.find(host.state_dir, "web", None, lambda _: False)
+    assert ownership_overrides.find(host.state_dir, WEB, None, lambda guest: guest.is_standby).record == host.record
+    assert ownership_overrides.find(host.state_dir, "web", "a", lambda guest: guest.is_standby).records.namespace == "a"
 
 
 # -------------------------------------------------------------------- standalone
@@ -152,7 +152,8 @@ def test_standalone_on_a_replica_is_refused(host: OwnedHost) -> None:
 
 
 @pytest.mark.parametrize(
-    "command", [lambda guest: overrides.standalone(guest, guest.records.state_dir), overrides.discard]
+    "command",
+    [lambda guest: ownership_overrides.standalone(guest, guest.records.state_dir), ownership_overrides.discard],
 )
 def test_override_record_changed_meanwhile_changes_nothing(host: OwnedHost, command: Any) -> None:
     host.boot()
@@ -172,7 +173,7 @@ def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
 ) -> None:
     host.stand_by()
     with pytest.raises(StateError):
-        overrides.promote_disks(host.guest)  # no copy was ever completed
+        ownership_overrides.promote_disks(host.guest)  # no copy was ever completed
     with host.replica() as store:
         store.admit([WRITE])
         store.commit(EpochId(1, 2))
@@ -183,10 +184,10 @@ def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
     with monkeypatch.context() as full:
         full.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
         with pytest.raises(StateError, match="No space left"):
-            overrides.promote_disks(host.guest)
+            ownership_overrides.promote_disks(host.guest)
     with pytest.raises(OwnershipError, match="is the secondary of web"):
         host.boot()
-    assert "the disks of epoch 2, as of" in overrides.promote_disks(host.guest).data
+    assert "the disks of epoch 2, as of" in ownership_overrides.promote_disks(host.guest).data
     assert host.image.read_bytes()[4096:8192] == b"x" * 4096
     host.boot()
 
@@ -196,7 +197,7 @@ def test_promote_disks_inherits_only_from_a_final_replica(host: OwnedHost, *, fi
     host.stand_by()
     with host.replica(WRITE):
         host.change(lambda old: old.without_replica(final=final))
-    report = overrides.promote_disks(host.guest)
+    report = ownership_overrides.promote_disks(host.guest)
     assert (host.record.owner, host.record.term) == (Side.LOCAL, 1 + OVERRIDE_TERM_STEP)
     assert ("first" in host.record.generations) == final
     assert ("checkpointd discard" in report.result) == ("also acknowledged ones" in report.data) == (not final)
@@ -210,10 +211,10 @@ def test_promote_disks_other_volume_is_refused_until_the_right_one_is_back(host:
     right = host.image if in_place else host.image.rename(host.state_dir / "right.img")
     host.image.write_bytes(bytes(SIZE))
     with pytest.raises(StateError if in_place else VolumeError, match="the right volume back"):
-        overrides.promote_disks(host.guest)
+        ownership_overrides.promote_disks(host.guest)
     assert host.record == before
     right.rename(host.image).write_bytes(data)
-    assert "epoch 1" in overrides.promote_disks(host.guest).data
+    assert "epoch 1" in ownership_overrides.promote_disks(host.guest).data
 
 
 @pytest.mark.parametrize("in_place", [False, True])
@@ -227,8 +228,8 @@ def test_promote_disks_other_volume_names_commands_that_boot_from_it(
         host.image.rename(host.state_dir / "right.img")
     host.image.write_bytes(b"backup".ljust(SIZE, b"."))
     with pytest.raises((StateError, VolumeError), match="discard web`, then `checkpointd standalone web --force`"):
-        overrides.promote_disks(host.guest)
-    overrides.discard(host.guest)
+        ownership_overrides.promote_disks(host.guest)
+    ownership_overrides.discard(host.guest)
     assert "that the disks here are current or consistent" in standalone(host).unverified[-1]
     host.boot()
 
@@ -246,7 +247,7 @@ def test_promote_disks_holds_the_volumes_until_the_record_has_changed(
         return update(*arguments)
 
     monkeypatch.setattr(host.records, "update", checked)
-    overrides.promote_disks(host.guest)
+    ownership_overrides.promote_disks(host.guest)
     assert host.record.owner is Side.LOCAL
 
 
@@ -258,8 +259,8 @@ def test_discard_blocks_the_boot_keeps_the_data_and_can_be_undone(host: OwnedHos
     host.protect()
     host.change(lambda old: replace(old, conflict=Problem("split-brain", "Split brain.")))
     with host.image.open("r+b"), pytest.raises(VolumeError, match="in use"):
-        overrides.discard(host.guest)
-    overrides.discard(host.guest)
+        ownership_overrides.discard(host.guest)
+    ownership_overrides.discard(host.guest)
     assert peer.call_args.kwargs == {"discarded": True}
     assert ([volume.content for volume in host.record.volumes], host.record.conflict) == (
         [VolumeContent.DISCARDED],
@@ -275,8 +276,8 @@ def test_discard_blocks_the_boot_keeps_the_data_and_can_be_undone(host: OwnedHos
 @pytest.mark.parametrize("data", [b"", b"data"])
 def test_assign_permits_no_boot_and_no_loss_of_data(host: OwnedHost, data: bytes) -> None:
     host.image.write_bytes(data)
-    assert ("checkpointd discard" in overrides.assign(host.records, WEB, host.image)) == bool(data)
-    assert "already assigned" in overrides.assign(host.records, WEB, host.image)
+    assert ("checkpointd discard" in ownership_overrides.assign(host.records, WEB, host.image)) == bool(data)
+    assert "already assigned" in ownership_overrides.assign(host.records, WEB, host.image)
     assert [volume.content for volume in host.record.volumes] == [VolumeContent.UNKNOWN]
     with pytest.raises(OwnershipError):
         host.boot()
@@ -286,7 +287,7 @@ def test_assign_volume_of_another_guest_is_refused_until_it_is_unassigned(host: 
     host.stand_by()
     (link := host.state_dir / "link").symlink_to(host.image)
     with pytest.raises(VolumeError, match="belongs to the guest web"):
-        overrides.assign(host.records, SHOP, link)
-    overrides.unassign(host.guest, host.image)
+        ownership_overrides.assign(host.records, SHOP, link)
+    ownership_overrides.unassign(host.guest, host.image)
     assert (host.record.volumes, host.record.generations) == ((), ())
-    overrides.assign(host.records, SHOP, link)
+    ownership_overrides.assign(host.records, SHOP, link)

@@ -1,6 +1,6 @@
-/* See fault.h. */
+/* See failpoints.h. */
 #include "../../../csrc/strict.h"
-#include "fault.h"
+#include "failpoints.h"
 
 #include <errno.h>
 #include <signal.h>
