@@ -34,7 +34,7 @@ def run(target: Target, size: Size, host: HostInfo) -> Iterator[Measurement]:
     with measured(target) as subject, subject.attached() as domain, GuestEngine(domain, max(counts) + OWN) as guest:
         stops = interleave({"ours": lambda: _stopped(guest), "floor": guest.calls.suspend_and_resume}, rounds)
         yield compare(
-            "checkpoint of the guest's own writes, from the suspend request to the resume",
+            "checkpoint of the guest's writes, from the suspend request to the resume",
             "ms",
             stops["ours"],
             "suspend and resume",

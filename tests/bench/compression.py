@@ -98,7 +98,7 @@ def _zeroed(pages: int) -> Measurement:
 
 
 def _rates(what: str, guest: BenchGuest, rounds: int, epochs: int, goal: Goal) -> Measurement:
-    """Compare the highest rates of epochs with --compression auto and with --compression off, in turns."""
+    """Compare the highest rates of epochs with --compression auto and with --compression off, alternately."""
 
     def rate(choice: str) -> float:
         guest.protect(FASTEST, primary=("--compression", choice))

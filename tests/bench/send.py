@@ -75,7 +75,7 @@ def _record(number: int, kind: int) -> bytes:
     return struct.pack("<IIII", 1, 8 + len(words) + len(data), PAGES, 0) + words + data
 
 
-def _flow(records: list[list[bytes]], parts: int, reducer: Compressor | None) -> sink.Flow:
+def _flow(records: list[list[bytes]], parts: int, compressor: Compressor | None) -> sink.Flow:
     """Send all parts, and return the rate and the CPU cost. The first FIRST parts are not timed: they open the
     connection and warm up the compression policy.
     """
@@ -88,15 +88,15 @@ def _flow(records: list[list[bytes]], parts: int, reducer: Compressor | None) ->
         near, far = loopback_pair(Path(directory))
         with sink.process("ours", nbytes, str(far.directory)) as (port, key, printed):
             link = BulkLink(context, Endpoint("127.0.0.1", key.encode(), bulk_port=port), near.own())
-            shipper = Sender(link, events.put, events.put, lambda staged, nbytes: None, reducer)
-            shipper.start()
+            sender = Sender(link, events.put, events.put, lambda staged, nbytes: None, compressor)
+            sender.start()
             for part in range(FIRST + parts):
                 if part == FIRST:
                     started, spent = time.monotonic(), time.process_time_ns()
-                shipper.send(session, SendPart(0, part + 1, 0, final=True), frames[part % 2])
+                sender.send(session, SendPart(0, part + 1, 0, final=True), frames[part % 2])
                 done = events.get(timeout=TIMEOUT)
                 assert done == Sent(part + 1, 0), done
             taken, spent = time.monotonic() - started, time.process_time_ns() - spent
-            shipper.close()
+            sender.close()
             cost = spent / (parts * size) + int(printed.readline()) / nbytes
     return sink.Flow(parts * size / taken, cost)

@@ -269,10 +269,10 @@ def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: 
         "dirty:512@4", memory=8 * MIB, compression="always", delta_cache=MIB, audit_pages=64
     )
     engine.acked_beyond(2048 // 64 + 1)
-    shipper = engine.service._sender
-    assert shipper._compressor is not None
-    assert shipper._compressor._cache.capacity < 512
-    assert shipper.sent_bytes < shipper.staged_bytes  # the ratio depends on the guest's steps per epoch
+    sender = engine.service._sender
+    assert sender._compressor is not None
+    assert sender._compressor._cache.capacity < 512
+    assert sender.sent_bytes < sender.staged_bytes  # the ratio depends on the guest's steps per epoch
     assert secondary.replica(guest).equal
     assert not secondary.alarm(guest)
 

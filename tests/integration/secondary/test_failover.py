@@ -155,10 +155,10 @@ def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pyte
     noting, proceed = threading.Event(), threading.Event()
     begin = FailoverLog.begin
 
-    def slowly(self: FailoverLog, activation: FailoverRecord) -> None:
+    def slowly(self: FailoverLog, failover: FailoverRecord) -> None:
         noting.set()
         assert proceed.wait(LIMIT_S)
-        begin(self, activation)
+        begin(self, failover)
 
     monkeypatch.setattr(FailoverLog, "begin", slowly)
     engine = lab.engine().protect()

@@ -237,8 +237,8 @@ def test_link_with_one_second_round_trip_connects(rig: Rig) -> None:
     control.delay_s = 0.5
     link = rig.link(endpoint)
     link.hello(HELLO)
-    watcher = SupervisorLink(rig.peers, endpoint, rig.primary_keys.own(), session=SESSION, term=TERM)
-    rig.stack.callback(watcher.close)
+    supervisor = SupervisorLink(rig.peers, endpoint, rig.primary_keys.own(), session=SESSION, term=TERM)
+    rig.stack.callback(supervisor.close)
     lost = EngineLost(INFO.uuid, GuestCondition.RELEASED, "engine 4711 died")
     sent = False
     problems = set()
@@ -246,7 +246,7 @@ def test_link_with_one_second_round_trip_connects(rig: Rig) -> None:
     def connected() -> bool:
         nonlocal sent
         problems.add(link.problem)
-        sent = sent or watcher.send(lost)
+        sent = sent or supervisor.send(lost)
         return link.connected and sent and bool(rig.secondary.beats())
 
     until(connected, "both")

@@ -221,8 +221,8 @@ def test_add_for_incoming_domain_requires_failover(dom0: Dom0) -> None:
     with pytest.raises(OwnershipError, match="protect it to this host"):
         dom0.add()
     dom0.stand_by()
-    activation = FailoverRecord(WEB, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "boot")
-    dom0.records.update(WEB, lambda old: replace(old, failover=activation))
+    failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "boot")
+    dom0.records.update(WEB, lambda old: replace(old, failover=failover))
     with pytest.raises(OwnershipError):
         dom0.add()  # the term is not stored yet
     dom0.records.update(WEB, lambda old: old.failed_over(2))
