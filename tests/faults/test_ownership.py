@@ -267,6 +267,7 @@ def test_reboot_without_primary_waits_until_the_replica_is_dropped(hosts: Hosts)
     reboot_without_primary(alpha, beta).kill()
     beta.start_secondary()  # a new process has no replica of the guest's memory
     assert alpha.read() == "old"
+    until(alpha.hypervisor.domains, "the new domain, which answers before it is listed", PATIENCE)
     assert not toolstack.query(alpha.hypervisor.find(uuid=UUID)).buffering
 
 

@@ -74,7 +74,8 @@ def test_announce_kernel_error_is_returned_for_each_interface(net: Network, monk
     monkeypatch.setattr(tc, "create_tap", Mock(side_effect=OSError("no tun")))
     pending = announce({"vif1.0": GUEST_MAC, "uplink": GUEST_MAC})
     assert pending == dict.fromkeys(
-        ("vif1.0", "uplink"), Problem("announce-failed", "The kernel returned an error: no tun.")
+        ("vif1.0", "uplink"),
+        Problem("announce-failed", "The kernel returned an error: no tun.", "Check the interface with `ip link`."),
     )
 
 

@@ -285,5 +285,5 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
 
 def test_freeze_during_initial_sync_is_refused(lab: SecondaryLab) -> None:
     lab.engine(info=GUEST).wait(m.HelloAck)
-    with pytest.raises(StateError, match="no consistent replica"):
+    with pytest.raises(StateError, match="do not hold a consistent replica"):
         Backup(lab)

@@ -227,7 +227,7 @@ def test_save_with_high_dirty_rate_fails_and_guest_keeps_running(
 
 def test_save_of_ending_guest_leaves_no_file(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
     info = primary.guest(pages=1024)
-    with pytest.raises(HypervisorError, match="the guest has ended"):
+    with pytest.raises(HypervisorError, match="The guest has ended"):
         save(info, lambda done, total: wait_exit(info.host.pid, signal.SIGKILL), arena=1 << 20)
     assert left(run_dir) == []
 

@@ -82,7 +82,7 @@ def test_fast_handshake_is_not_missed_by_monitor(rig: Rig, monkeypatch: pytest.M
 def test_send_requires_session_and_queue_is_bounded(rig: Rig) -> None:
     nowhere = Endpoint("127.0.0.1", rig.endpoint.key, 1, 2)
     link = rig.link(nowhere)
-    with pytest.raises(WireError, match="hello"):
+    with pytest.raises(WireError, match="Query before any session"):
         link.send(Query(1, 0))
     with pytest.raises(FrameError):
         link.hello(Hello(SESSION, TERM, INFO, 0, bytes(32), b"", 1, resume=False))

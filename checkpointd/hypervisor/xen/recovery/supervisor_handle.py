@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.xen.recovery.supervisor import READY, TICK
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.proc import identify
+from checkpointd.util.proc import identify, is_exiting
 from checkpointd.util.spawn import module_command, wait_until_ready
 from checkpointd.wire.messages import End, Invalidate
 
@@ -174,7 +174,9 @@ class SupervisorHandle:
 
     def _has_died(self) -> bool:
         with self._lock:
-            return self._process is not None and (self._killed or self._process.poll() is not None)
+            process = self._process
+            # poll() reports an exit only after the last thread has exited, which can take seconds.
+            return process is not None and (self._killed or process.poll() is not None or is_exiting(process.pid))
 
     def _replace(self) -> int | None:
         """Start a supervisor in place of a dead one, and return its pid. None: that failed, and the error is logged."""
