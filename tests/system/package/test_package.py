@@ -114,7 +114,7 @@ def test_package_passes_lintian(package: Path) -> None:
 def test_installed_package_provides_extensions_cli_completion_and_needrestart_rules(debian: Path) -> None:
     inside(debian, "python3 -c 'from checkpointd import _embedded, _xen, native; native.self_test()'", isolated=True)
     assert "checkpointd" in inside(debian, "checkpointd --version && checkpointd status --help", isolated=True)
-    assert inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split() == [
+    assert sorted(inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split()) == [
         "--on-peer-loss",
         "standalone",
         "status",
