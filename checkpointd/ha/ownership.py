@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.ha.cluster_record import StoredRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
@@ -124,6 +125,7 @@ class Ownership:
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
+    cluster: StoredRecord | None = None  # None: the guest is not in a cluster
 
     def volume(self, path: str) -> VolumeRecord | None:
         """Return the guest's volume at this path; None: it has none there."""

@@ -149,6 +149,12 @@ class SplitBrainError(CheckpointdError):
     exit_code = 20
 
 
+class ClusterError(CheckpointdError):
+    """etcd or another host of the cluster is unreachable, or has refused the request."""
+
+    exit_code = 22
+
+
 class EngineStalledError(CheckpointdError):
     """The primary stalled and exited so that the guest can resume. The guest's output remains blocked."""
 

@@ -19,6 +19,7 @@ PRODUCT = ROOT / "checkpointd"
 LAYERS = (
     "cli",
     "bench",
+    "cluster",
     "admin snapshot preflight",
     "demo",
     "primary secondary",

@@ -1,0 +1,236 @@
+"""The input and the output of the reconciler.
+
+The agent executes at most one action per guest at a time. When one has completed, it passes the result to the
+reconciler, and observes the host again before that guest's next action. Every action is idempotent, and the agent may
+be killed at any point of it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from checkpointd.cluster.reports import HostReport
+    from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+    from checkpointd.ha.cluster_record import ClusterRecord, HostId
+    from checkpointd.util.problem import Problem
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class View:
+    """All that the reconciler decides by."""
+
+    host: HostId  # this host
+    # The last content of etcd, with the results of this agent's own writes. It may be out of date. A record in it never
+    # goes back to an earlier term, unless etcd itself has.
+    cluster: ClusterState
+    # The last request to etcd has succeeded, so `cluster` was current within the last poll interval. If False, it may
+    # be the copy on disk, which can be older than the records that this host has adopted.
+    quorum: bool
+    local: HostReport
+    peers: Mapping[HostId, HostReport]  # of the other hosts whose agents have replied to the last poll
+
+
+# -------------------------------------------------------------------- etcd
+
+
+@dataclass(frozen=True, slots=True)
+class Swap:
+    """Replace the guest's record if it equals `old` and the cluster is not frozen. The outcome is the record in a later
+    View. A swap that has failed with a Problem may still be applied, so only another record proves that it has lost.
+    """
+
+    uuid: str
+    old: ClusterRecord
+    new: ClusterRecord
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateSpec:
+    """Replace the guest's spec if it equals `old`."""
+
+    uuid: str
+    old: GuestSpec
+    new: GuestSpec
+
+
+@dataclass(frozen=True, slots=True)
+class Freeze:
+    """Forbid all swaps in the cluster, because this guest's record shows that etcd was restored."""
+
+    uuid: str
+    reason: Problem
+
+
+# -------------------------------------------------------------------- this host's records
+
+
+@dataclass(frozen=True, slots=True)
+class StoreIntent:
+    """As the owner: store that a swap to `term` may be sent."""
+
+    uuid: str
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class Adopt:
+    """Store a record that is or was in etcd, and update the ownership record and the start gate's permit to match.
+
+    `peer`: the standby if this host is the owner, otherwise the owner; None: there is none. A claim that has won is
+    adopted by Promote instead.
+    """
+
+    uuid: str
+    record: ClusterRecord
+    peer: Host | None
+
+
+@dataclass(frozen=True, slots=True)
+class Unmanage:
+    """Remove the cluster's part of the ownership record. From then on the rules of a pair apply to the guest."""
+
+    uuid: str
+
+
+# -------------------------------------------------------------------- as the owner
+
+
+@dataclass(frozen=True, slots=True)
+class PrepareStandby:
+    """Ask a host to check that it can be the guest's standby, and to create the volumes. A Problem is its refusal."""
+
+    uuid: str
+    spec: GuestSpec
+    host: Host
+
+
+@dataclass(frozen=True, slots=True)
+class StartEngine:
+    """Start the guest's primary, which reads the term and the standby from the adopted record."""
+
+    uuid: str
+    spec: GuestSpec
+
+
+@dataclass(frozen=True, slots=True)
+class StopEngine:
+    """End the guest's primary, also a hung one, without a message to its standby. Blocked output stays blocked."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
+class UnblockOutput:
+    """Release the guest's output, and stop buffering it. No engine is running."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
+class StartSwitchover:
+    """Have the engine take the last epoch and send HANDOVER. Completes once it has done so, or has failed."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
+class BootGuest:
+    """Create the guest's domain from its disks."""
+
+    uuid: str
+    spec: GuestSpec
+
+
+@dataclass(frozen=True, slots=True)
+class CompleteShutdown:
+    """Restart or destroy an ENDED domain, according to its configuration."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeGuest:
+    """Let a domain run again that PauseGuest or a handover has stopped. No engine is running."""
+
+    uuid: str
+
+
+# -------------------------------------------------------------------- as the standby
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """Have the secondary stop acknowledging, commit, sync the disks, and store its claim. It refuses unless it has a
+    replica of `term`. After HANDOVER it does this unasked.
+    """
+
+    uuid: str
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class Promote:
+    """Adopt `record`, with which this host's claim has won, and start the guest from the replica if there is one."""
+
+    uuid: str
+    record: ClusterRecord
+
+
+@dataclass(frozen=True, slots=True)
+class CancelPromotion:
+    """Make sure that this host never starts the guest from its replica. Fails if the guest may have run here."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
+class DropReplica:
+    """Have the secondary drop a replica of a term before `term`. The volumes stay, as the basis of a resync."""
+
+    uuid: str
+    term: int
+
+
+# -------------------------------------------------------------------- as a former owner
+
+
+@dataclass(frozen=True, slots=True)
+class PauseGuest:
+    """Pause the stale domain."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
+class DestroyGuest:
+    """Destroy the stale domain. The volumes stay, as the basis of a resync."""
+
+    uuid: str
+
+
+Action: TypeAlias = (
+    Swap
+    | UpdateSpec
+    | Freeze
+    | StoreIntent
+    | Adopt
+    | Unmanage
+    | PrepareStandby
+    | StartEngine
+    | StopEngine
+    | UnblockOutput
+    | StartSwitchover
+    | BootGuest
+    | CompleteShutdown
+    | ResumeGuest
+    | Claim
+    | Promote
+    | CancelPromotion
+    | DropReplica
+    | PauseGuest
+    | DestroyGuest
+)

@@ -1,0 +1,93 @@
+"""What an agent observes on its host. The same report goes to its reconciler, to the other agents and to `status`.
+
+Hosts of adjacent releases exchange reports, so decoding is lenient and a new field needs a default. A report contains
+no value that changes while nothing happens, so an unchanged report need not be sent again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from checkpointd.ha.cluster_record import StoredRecord
+from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import EndReason
+from checkpointd.util.problem import Problem
+
+
+class DomainState(StrEnum):
+    """The guest's domain on this host. A secondary's warm domain does not count."""
+
+    ABSENT = "absent"
+    RUNNING = "running"  # also while it is suspended for a checkpoint
+    PAUSED = "paused"
+    ENDED = "ended"  # it has shut down, and was neither destroyed nor restarted
+    UNKNOWN = "unknown"  # it is being created or destroyed, or the hypervisor does not respond
+
+
+class EngineState(StrEnum):
+    """The guest's primary on this host."""
+
+    UNRESPONSIVE = "unresponsive"  # the process exists, and is starting, exiting or hung
+    SYNCING = "syncing"  # also while it connects for the first time
+    PROTECTED = "protected"
+    PEER_LOST = "peer-lost"  # the standby has timed out, or does not accept the session
+    HANDED_OVER = "handed-over"  # the guest is stopped at its last epoch, and HANDOVER may have been sent
+
+
+class ReplicaState(StrEnum):
+    """The guest's replica in this host's secondary."""
+
+    UNRESPONSIVE = "unresponsive"  # the secondary does not respond, so it may have a replica
+    SYNCING = "syncing"  # no epoch is committed
+    STANDBY = "standby"  # an epoch is committed, and the owner is reachable
+    PEER_LOST = "peer-lost"  # an epoch is committed, and the owner has timed out
+    CLAIMING = "claiming"  # acks have stopped; the last epoch and the claim are being written to stable storage
+    CLAIMED = "claimed"  # the claim is stored
+    PROMOTING = "promoting"  # the swap has succeeded, and the guest is being started
+    FAILED = "failed"  # the swap has succeeded, and the guest could not be started
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineReport:
+    state: EngineState
+    term: int = 0  # 0: not known
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaReport:
+    state: ReplicaState
+    term: int = 0  # of the session that has written the replica; 0: not known
+    handover: bool = False  # HANDOVER has arrived in that term
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GuestReport:
+    """One guest on one host."""
+
+    stored: StoredRecord | None = None  # None: this host has adopted no record of the guest
+    restored: bool = False  # the ownership record was restored from a backup, or is unreadable
+    permitted: bool = False  # the start gate has a permit, which is lost when the host reboots
+    never_ran: bool = False  # the guest has not run here since a failover or switchover made this host the owner
+    has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
+    domain: DomainState = DomainState.ABSENT
+    end: EndReason | None = None  # why its last domain has ended, if that was since the host booted
+    output_blocked: bool = False  # the domain's output may be buffered
+    engine: EngineReport | None = None
+    replica: ReplicaReport | None = None
+    problem: Problem | None = None  # why the agent cannot run or protect it, for `status`
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostReport:
+    """One host, and every guest of the cluster of which it has a record, a domain or a replica."""
+
+    version: str = ""  # of checkpointd
+    secondary_ready: bool = False  # its secondary accepts sessions
+    free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
+    guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID

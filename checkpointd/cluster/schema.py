@@ -1,0 +1,87 @@
+"""What the cluster keeps in etcd.
+
+    /checkpointd/hosts/ID            Host
+    /checkpointd/guests/UUID/spec    GuestSpec
+    /checkpointd/guests/UUID/record  ClusterRecord (ha/cluster_record.py)
+    /checkpointd/frozen              Problem: why no record may change
+
+Hosts of adjacent releases share these values, so decoding is lenient and a new field needs a default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from checkpointd.ha.cluster_record import ClusterRecord, HostId, host_id
+from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.problem import Problem
+
+
+class Drain(StrEnum):
+    """Why a host is to have neither guests nor replicas."""
+
+    OPERATOR = "operator"  # until `checkpointd undrain`
+    SHUTDOWN = "shutdown"  # until its agent starts after the next boot
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Host:
+    """A member of the cluster."""
+
+    name: str  # unique in the cluster
+    key: str  # its public CURVE key, in Z85
+    address: str  # at which the other hosts reach it
+    agent_port: int
+    control_port: int  # of its secondary
+    bulk_port: int
+    drain: Drain | None = None
+
+    @property
+    def id(self) -> HostId:
+        return host_id(self.key)
+
+
+class Desired(StrEnum):
+    """What the cluster does with a guest."""
+
+    RUNNING = "running"  # runs and protects it
+    STOPPED = "stopped"  # it was shut down or destroyed; `checkpointd start` boots it
+    UNMANAGED = "unmanaged"  # nothing, since `checkpointd unprotect`. Its record stays, so that no term is reused
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GuestSpec:
+    """A guest's definition, and the operator's requests for it."""
+
+    info: DomainInfo  # of its last known domain: enough to boot it, and to create its volumes
+    desired: Desired = Desired.RUNNING
+    options: Mapping[str, str] = field(default_factory=dict)  # of its primary, such as {"interval": "50ms"}
+    preferred_standby: HostId | None = None  # `protect --standby`
+    # A switchover to this host was requested. The owner clears the field once the switchover has completed or failed.
+    move_to: HostId | None = None
+
+    @property
+    def name(self) -> str:
+        return self.info.name
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class Guest:
+    spec: GuestSpec
+    record: ClusterRecord
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterState:
+    """The content of etcd at one revision."""
+
+    hosts: Mapping[HostId, Host] = field(default_factory=dict)
+    guests: Mapping[str, Guest] = field(default_factory=dict)  # by UUID
+    frozen: Problem | None = None
