@@ -1,0 +1,322 @@
+"""Derives the state of the cluster, as an operator sees it, from etcd's content and the hosts' reports. Pure.
+
+`checkpointd status` prints the summary, and the agent exports it as metrics. The comment on each field of the summary
+classes is its description in the reference manual.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState
+from checkpointd.cluster.schema import Desired, Drain
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.ha.cluster_record import Cause
+from checkpointd.util.codec import serializable
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from checkpointd.cluster.reports import HostReport, ReplicaReport
+    from checkpointd.cluster.schema import ClusterState, Guest
+    from checkpointd.daemon.status import GuestStatus
+    from checkpointd.ha.cluster_record import ClusterRecord, HostId
+
+# The states of a replica with which the standby can still take the guest over.
+_TAKING_OVER: Final = (ReplicaState.PEER_LOST, ReplicaState.CLAIMING, ReplicaState.CLAIMED, ReplicaState.PROMOTING)
+
+
+class GuestState(StrEnum):
+    """The state of a guest in the cluster."""
+
+    PROTECTED = "protected"  # the standby has a current replica
+    SYNCING = "syncing"  # the guest runs, and is being copied to its standby
+    UNPROTECTED = "unprotected"  # the guest runs, and would not survive the loss of its host
+    SWITCHING = "switching"  # a failover, a switchover or a boot is in progress
+    BLOCKED = "blocked"  # the guest should run, and does not serve clients
+    STOPPED = "stopped"  # the guest was shut down
+
+
+class Health(StrEnum):
+    """The state of the whole cluster."""
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"  # a guest is not protected, or a host or an etcd member is down
+    CRITICAL = "critical"  # a guest is blocked, or no ownership can change
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EtcdSummary:
+    """etcd, as seen from this host."""
+
+    quorum: bool  # whether a read has succeeded; otherwise the status is based on the hosts' own records
+    members: int = 0  # the number of configured members
+    unhealthy: tuple[str, ...] = ()  # the URLs of those that do not respond, or have no leader
+    error: str = ""  # why the read has failed
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostSummary:
+    """A host of the cluster."""
+
+    name: str  # as given to `cluster join`
+    id: str  # derived from its key
+    address: str  # at which the other hosts reach it
+    up: bool  # whether its agent responds
+    drain: Drain | None = None  # why it is drained: `operator` or `shutdown`; null if it is not
+    version: str = ""  # of checkpointd; empty if the host is down
+    free_memory: int | None = None  # bytes available for a further replica
+    guests: int = 0  # the number of guests that it owns
+    replicas: int = 0  # the number of guests of which it is the standby
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GuestSummary:
+    """A guest of the cluster."""
+
+    name: str  # the guest's name
+    uuid: str  # stable across reboots and failovers
+    state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked` or `stopped`
+    detail: Problem | None = None  # why it is in that state, and what to do; null if it is protected
+    host: str  # the name of its owner
+    standby: str | None = None  # the name of its standby
+    term: int  # increases with each change of the owner or the standby
+    cause: Cause  # of that term: `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
+    lag_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover would lose
+    options: tuple[str, ...] = ()  # the flags that were given to `protect`
+    primary: PrimaryStatus | None = None  # the guest on its owner
+    replica: ReplicaStatus | None = None  # the guest on its standby
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterSummary:
+    """The cluster."""
+
+    health: Health  # `healthy`, `degraded` or `critical`
+    protected: bool  # whether every guest that should run is protected, and a failover is possible
+    etcd: EtcdSummary  # etcd, as seen from this host
+    frozen: Problem | None = None  # why no ownership may change
+    hosts: tuple[HostSummary, ...] = ()  # by name
+    guests: tuple[GuestSummary, ...] = ()  # by name
+
+
+def summarize(
+    state: ClusterState,
+    reports: Mapping[HostId, HostReport],
+    etcd: EtcdSummary,
+    statuses: Mapping[HostId, Sequence[GuestStatus]] | None = None,
+) -> ClusterSummary:
+    """Summarize the cluster. Guests that were unprotected with `checkpointd unprotect` are omitted.
+
+    `state` may be out of date. `reports`: of the hosts whose agents respond, including this one. `statuses`: the guests
+    of each host's daemons, which add the lag, the progress of a sync, and the reasons why a failover would fail.
+    """
+    views = [
+        _GuestView(uuid, guest, state, reports, etcd, statuses or {})
+        for uuid, guest in state.guests.items()
+        if guest.spec.desired is not Desired.UNMANAGED
+    ]
+    guests = sorted((view.summary() for view in views), key=lambda guest: (guest.name, guest.uuid))
+    hosts = [
+        HostSummary(
+            name=host.name,
+            id=id_,
+            address=host.address,
+            up=id_ in reports,
+            drain=host.drain,
+            version=reports[id_].version if id_ in reports else "",
+            free_memory=reports[id_].free_memory if id_ in reports else None,
+            guests=sum(view.record.owner == id_ for view in views),
+            replicas=sum(view.record.standby == id_ for view in views),
+        )
+        for id_, host in sorted(state.hosts.items(), key=lambda item: item[1].name)
+    ]
+    states = {guest.state for guest in guests}
+    can_swap = etcd.quorum and state.frozen is None
+    protected = can_swap and states <= {GuestState.PROTECTED, GuestState.STOPPED}
+    if not can_swap or GuestState.BLOCKED in states:
+        health = Health.CRITICAL
+    elif protected and not etcd.unhealthy and all(host.up for host in hosts):
+        health = Health.HEALTHY
+    else:
+        health = Health.DEGRADED
+    return ClusterSummary(
+        health=health, protected=protected, etcd=etcd, frozen=state.frozen, hosts=tuple(hosts), guests=tuple(guests)
+    )
+
+
+def newest_record(uuid: str, record: ClusterRecord, reports: Mapping[HostId, HostReport]) -> ClusterRecord:
+    """Return the record with the highest term among `record` and those that the hosts have adopted."""
+    stored = (guest.stored for report in reports.values() if (guest := report.guests.get(uuid)))
+    return max((record, *(each.record for each in stored if each)), key=lambda each: each.term)
+
+
+def host_name(state: ClusterState, host: HostId) -> str:
+    """Return a host's name, or its ID if it has been removed from the cluster."""
+    return state.hosts[host].name if host in state.hosts else host
+
+
+def sync_progress(primary: PrimaryStatus) -> str:
+    """Format the progress of a full sync: ``disks 40%, memory 0%``."""
+    parts = []
+    if (disks := primary.disks) and disks.bytes:
+        parts.append(f"disks {100 * (disks.bytes - disks.out_of_sync_bytes) // disks.bytes}%")
+    if primary.ram_pages:
+        parts.append(f"memory {min(100, 100 * primary.copied_pages // primary.ram_pages)}%")
+    return ", ".join(parts)
+
+
+_Verdict: TypeAlias = tuple[GuestState, Problem | None]
+
+
+class _GuestView:
+    """One guest, as its owner and its standby report it."""
+
+    def __init__(
+        self,
+        uuid: str,
+        guest: Guest,
+        state: ClusterState,
+        reports: Mapping[HostId, HostReport],
+        etcd: EtcdSummary,
+        statuses: Mapping[HostId, Sequence[GuestStatus]],
+    ) -> None:
+        self.record = record = newest_record(uuid, guest.record, reports)
+        self._uuid, self._spec, self._state, self._quorum = uuid, guest.spec, state, etcd.quorum
+        self._owner_name = host_name(state, record.owner)
+        self._standby_name = host_name(state, record.standby) if record.standby else None
+
+        def report_of(host: HostId | None) -> GuestReport | None:
+            return reports[host].guests.get(uuid, GuestReport()) if host is not None and host in reports else None
+
+        def statuses_of(host: HostId | None) -> list[GuestStatus]:
+            return [each for each in statuses.get(host or "", ()) if each.uuid == uuid]
+
+        self._owner, self._standby = report_of(record.owner), report_of(record.standby)  # None: the agent is down
+        self._primary = next((each for each in statuses_of(record.owner) if isinstance(each, PrimaryStatus)), None)
+        self._secondary = next((each for each in statuses_of(record.standby) if isinstance(each, ReplicaStatus)), None)
+
+    def summary(self) -> GuestSummary:
+        state, detail = self._verdict()
+        return GuestSummary(
+            name=self._spec.name,
+            uuid=self._uuid,
+            state=state,
+            detail=detail,
+            host=self._owner_name,
+            standby=self._standby_name,
+            term=self.record.term,
+            cause=self.record.cause,
+            lag_ns=self._primary.epoch_age_ns if self._primary and state is GuestState.PROTECTED else None,
+            options=tuple(f"--{name}={value}" for name, value in sorted(self._spec.options.items())),
+            primary=self._primary,
+            replica=self._secondary,
+        )
+
+    @property
+    def _replica(self) -> ReplicaReport | None:
+        """The standby's replica, if it is of the record's term."""
+        replica = self._standby.replica if self._standby else None
+        return replica if replica and replica.term == self.record.term else None
+
+    def _verdict(self) -> _Verdict:
+        owner = self._owner
+        if self._spec.desired is Desired.STOPPED and (owner is None or owner.domain is not DomainState.RUNNING):
+            hint = f"To boot it, run `checkpointd start {shlex.quote(self._spec.name)}`."
+            return GuestState.STOPPED, Problem("guest-stopped", "Shut down.", hint)
+        if owner is None:
+            return self._without_owner()
+        if owner.engine and owner.engine.state is EngineState.HANDED_OVER:
+            return self._pending("switching-over", f"Switching over to {self._standby_name or 'its standby'}.")
+        if owner.domain is DomainState.RUNNING:
+            return self._running(owner)
+        return self._not_running(owner)
+
+    def _without_owner(self) -> _Verdict:
+        replica, owner, standby = self._replica, self._owner_name, self._standby_name
+        if replica and replica.state is ReplicaState.STANDBY:
+            return GuestState.UNPROTECTED, _agent_down(owner, f"The loss of {standby} would block the guest's output.")
+        if replica and replica.state in _TAKING_OVER:
+            return self._pending("failing-over", f"{owner} is unreachable. Failing over to {standby}.")
+        return GuestState.BLOCKED, Problem(
+            "owner-unreachable",
+            f"{owner} is unreachable, and no reachable host has a current replica.",
+            f"Start {owner} or its agent. If it is lost for good, see `checkpointd runbook owner-unreachable`.",
+        )
+
+    def _not_running(self, owner: GuestReport) -> _Verdict:
+        name = self._owner_name
+        if owner.problem:
+            return GuestState.BLOCKED, owner.problem
+        if owner.replica and owner.replica.state is ReplicaState.FAILED:
+            message = f"{name} could not start the guest from its replica."
+            return GuestState.BLOCKED, Problem("promotion-failed", message, "See `checkpointd history`.")
+        if owner.replica and owner.replica.state in _TAKING_OVER:
+            return GuestState.SWITCHING, Problem("resuming", f"Resuming on {name}.")
+        if owner.domain is DomainState.PAUSED:
+            message = f"The domain is paused on {name}."
+            return GuestState.BLOCKED, Problem("guest-paused", message, "If you have paused it, unpause it there.")
+        if (replica := self._replica) and replica.state in _TAKING_OVER:
+            return self._pending("failing-over", f"Failing over to {self._standby_name}.")
+        return self._pending("booting", f"Booting on {name}.")
+
+    def _running(self, owner: GuestReport) -> _Verdict:
+        engine, replica, standby = owner.engine, self._replica, self._standby_name
+        current = engine.state if engine and engine.term == self.record.term else None
+        if current is EngineState.PROTECTED and replica and replica.state is ReplicaState.STANDBY:
+            return self._replicating()
+        if current is EngineState.PROTECTED and standby and self._standby is None:
+            return GuestState.UNPROTECTED, _agent_down(standby, "The guest would not fail over.")
+        if current is EngineState.PEER_LOST or (engine is None and owner.output_blocked):
+            message = f"Output is blocked: {standby or 'the standby'} does not acknowledge checkpoints."
+            return GuestState.BLOCKED, self._obstacle(message) or owner.problem or Problem("standby-lost", message)
+        if owner.problem and current is not EngineState.SYNCING:
+            return GuestState.UNPROTECTED, owner.problem
+        if standby is None:
+            moved = {Cause.FAILOVER: "Failed over. ", Cause.SWITCHOVER: "Switched over. "}.get(self.record.cause, "")
+            message = f"{moved}Waiting for a standby."
+            return GuestState.UNPROTECTED, self._obstacle(message) or Problem("awaiting-standby", message)
+        if current is EngineState.UNRESPONSIVE or (replica and replica.state is ReplicaState.UNRESPONSIVE):
+            return GuestState.UNPROTECTED, Problem("daemon-unresponsive", "Its primary or secondary does not respond.")
+        progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
+        return GuestState.SYNCING, Problem("copying", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
+
+    def _replicating(self) -> _Verdict:
+        """Return the verdict for a guest whose engine and replica agree in the record's term."""
+        for status in (self._primary, self._secondary):
+            if status and status.not_ready:
+                return GuestState.UNPROTECTED, status.not_ready
+        if self._spec.move_to == self.record.standby and self._obstacle("") is None:
+            return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
+        return GuestState.PROTECTED, None
+
+    def _pending(self, code: str, message: str) -> _Verdict:
+        """Return the verdict for a guest that serves no client until a swap has succeeded."""
+        if obstacle := self._obstacle(message):
+            return GuestState.BLOCKED, obstacle
+        return GuestState.SWITCHING, Problem(code, message)
+
+    def _obstacle(self, situation: str) -> Problem | None:
+        """Return why no swap can end the situation; None: one can."""
+        if self._state.frozen:
+            hint = "See `checkpointd runbook cluster-frozen`."
+            return Problem("cluster-frozen", f"{situation} The cluster is frozen, so this cannot proceed.", hint)
+        if not self._quorum:
+            return Problem("no-quorum", f"{situation} This cannot proceed without etcd.", "Restore etcd's quorum.")
+        return None
+
+
+def _agent_down(host: str, consequence: str) -> Problem:
+    return Problem(
+        "agent-unreachable",
+        f"Replication continues, but the agent on {host} does not respond. {consequence}",
+        f"Run `systemctl restart checkpointd` on {host}.",
+    )
