@@ -31,6 +31,7 @@ SYSTEM = """
     xen-utils-{xen} xen-hypervisor-{xen}-amd64 xenstore-utils qemu-system-xen ovmf
     openssh-server iproute2 bridge-utils iputils-ping
 """
+FOR_CLUSTER = "python3-etcd3gw python3-cryptography etcd-server"
 FOR_TESTS = "python3-pytest python3-hypothesis"
 # checkpointd's own needs are read from the manual: a package that is missing there has to be missing in the lab.
 DOCUMENTED = re.compile(r"^apt-get install (.+)$", re.MULTILINE)
@@ -86,7 +87,7 @@ def ensure(place: Place, suite: Suite, say: Callable[[str], None]) -> Path:
 
 def _packages(suite: Suite) -> list[str]:
     (documented,) = DOCUMENTED.findall(MANUAL.read_text(encoding="utf-8"))
-    return f"{SYSTEM.format(xen=suite.xen)} {documented} {FOR_TESTS}".split()
+    return f"{SYSTEM.format(xen=suite.xen)} {documented} {FOR_CLUSTER} {FOR_TESTS}".split()
 
 
 def _mirror() -> str:
@@ -156,6 +157,7 @@ def _configure(place: Place, root: Path) -> None:
     wanted.mkdir(exist_ok=True)
     for name in ENABLED:
         (wanted / name).symlink_to(f"../{name}")
+    (wanted / "etcd.service").unlink()  # the package's default member, which only slows the boot
     for name in (*MASKED, *UNUSED):
         (units / name).unlink(missing_ok=True)
         (units / name).symlink_to("/dev/null")
