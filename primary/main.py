@@ -31,7 +31,7 @@ from checkpointd.util.errors import (
     UsageError,
 )
 from checkpointd.util.problem import Problem
-from checkpointd.wire.keys import LOOPBACK, KeyStore, loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, is_loopback, new_context
 
 if TYPE_CHECKING:
@@ -338,18 +338,17 @@ def _run_engine(
 def client_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
     """Return this host's key pair, and the secondary's endpoint. Raises KeyFileError."""
     address = options.secondary
-    directory = options.state_dir / "keys"
-    if is_loopback(address.host):
-        own, peer = loopback_pair(directory)
-        public = peer.own().public
+    keys = KeyStore(options.state_dir / "keys")
+    own, trusted = keys.own(), keys.trusted()
+    if address.host in trusted:
+        public = trusted[address.host]
+    elif is_loopback(address.host):
+        public = own.public
+    elif len(trusted) == 1:
+        (public,) = trusted.values()
     else:
-        own = KeyStore(directory / "primary")
-        trusted = {name: key for name, key in own.trusted().items() if name != LOOPBACK}
-        if address.host not in trusted and len(trusted) != 1:
-            raise KeyFileError(
-                f"There is no trusted key for the secondary at {address.host}. On the secondary, run "
-                "`checkpointd keys show --role secondary`. On this host, run "
-                f"`checkpointd keys trust --role primary {address.host} KEY`."
-            )
-        public = trusted.get(address.host) or next(iter(trusted.values()))
-    return own.own(), Endpoint(address.host, public, address.control_port, address.bulk_port)
+        raise KeyFileError(
+            f"There is no trusted key for the secondary at {address.host}. On the secondary, run "
+            f"`checkpointd keys show`. On this host, run `checkpointd keys trust {address.host} KEY`."
+        )
+    return own, Endpoint(address.host, public, address.control_port, address.bulk_port)

@@ -12,8 +12,8 @@ from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.wire.keys import KeyStore, loopback_pair
-from checkpointd.wire.sockets import is_loopback, new_context, raise_file_limit
+from checkpointd.wire.keys import KeyStore
+from checkpointd.wire.sockets import new_context, raise_file_limit
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import SecondaryOptions
@@ -46,7 +46,8 @@ def run_secondary(options: SecondaryOptions) -> int:
         stack.callback(context.term)
         metrics = SecondaryMetrics(list(SecondaryState))
         metrics.follow_logs(lambda: writer.lost)
-        service = SecondaryService(options, hypervisor, keys=_server_keys(options), context=context, metrics=metrics)
+        keys = KeyStore(options.state_dir / "keys")
+        service = SecondaryService(options, hypervisor, keys=keys, context=context, metrics=metrics)
         stack.callback(service.close)  # before context.term(), which waits for every socket
         serve(
             stack,
@@ -78,8 +79,3 @@ def run_secondary(options: SecondaryOptions) -> int:
         finally:
             systemd.notify(systemd.STOPPING)
         return 0
-
-
-def _server_keys(options: SecondaryOptions) -> KeyStore:
-    directory = options.state_dir / "keys"
-    return loopback_pair(directory)[1] if is_loopback(options.listen) else KeyStore(directory / "secondary")

@@ -137,7 +137,7 @@ def run(args: argparse.Namespace) -> int:
 
 def collect_secrets(host: HostPaths) -> None:
     """Collect the secrets of this host: its keys, and the arguments of operators' commands."""
-    for path in host.state_dir.glob("keys/*/own.key"):
+    for path in host.state_dir.glob("keys/own.key"):
         with suppress(OSError):
             host.secrets.add(*re.findall(r"^secret (\S+)", path.read_text(errors="replace"), re.MULTILINE))
     with suppress(OSError, ValueError):

@@ -166,14 +166,13 @@ def query_peer(
         return _unreachable(f"{peer.host} is unreachable ({error.strerror or error}).")
     # Imported late: a failover waits for the hotplug scripts, and needs no query.
     from checkpointd.wire import one_shot_client
-    from checkpointd.wire.keys import KeyStore, loopback_pair
+    from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import StartReply, StartRequest
-    from checkpointd.wire.sockets import Endpoint, is_loopback, new_context
+    from checkpointd.wire.sockets import Endpoint, new_context
 
-    directory = records.state_dir / "keys"
     context = new_context()
     try:
-        keys = loopback_pair(directory)[0] if is_loopback(peer.host) else KeyStore(directory / "primary")
+        keys = KeyStore(records.state_dir / "keys")
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
         with one_shot_client.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
             message = StartRequest(record.uuid, record.generations, domain, discarded)

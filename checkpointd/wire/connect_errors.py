@@ -85,7 +85,7 @@ class ConnectDiagnoser:
                     "key-denied",
                     f"{self._endpoint} denies this host's key.",
                     "Run `checkpointd keys show` here, and add that key on the secondary with "
-                    "`checkpointd keys trust --role secondary`.",
+                    "`checkpointd keys trust`.",
                 )
             case zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
                 return Problem(
@@ -102,7 +102,7 @@ class ConnectDiagnoser:
             return Problem(
                 "handshake-aborted",
                 f"{self._endpoint} aborted the handshake: the key trusted for it is wrong, or it is shutting down.",
-                "Compare the trusted key with `checkpointd keys show --role secondary` on that host.",
+                "Compare the trusted key with `checkpointd keys show` on that host.",
             )
         round_trip_ms = (self._connected_ns - self._started_ns) // 1_000_000
         return Problem(

@@ -1,9 +1,10 @@
-"""Stores CURVE keys in files: a role's own key pair, and the public keys of its trusted peers.
+"""Stores CURVE keys in files: this host's key pair, and the public keys of its trusted peers.
 
-A key directory, mode 0700:
+The key directory, `keys` in the state directory, mode 0700:
 
-    own.key             this role's pair, mode 0600, created on first use
-    trusted/NAME.key    one peer's public key, mode 0600
+    own.key             this host's pair for all roles, mode 0600, created on first use
+    trusted/NAME.key    a public key from `checkpointd keys trust`, mode 0600
+    cluster/ID.key      the public key of a host of the cluster, maintained by the agent
 
 A key file is text: a title line, then `public KEY` and, in own.key only, `secret KEY`. Each key has 40 characters of
 Z85 (ZeroMQ RFC 32). Files are created atomically, and are on stable storage before they are used.
@@ -28,10 +29,8 @@ from checkpointd.util.errors import KeyFileError
 from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from pathlib import Path
-
-LOOPBACK: Final = "loopback"  # the name under which the two roles of one machine trust each other
 
 _TITLE: Final = "checkpointd key file 1"
 _FILE_MAX: Final = 4096  # bytes; a pair has under 200
@@ -100,7 +99,7 @@ def _new_pair() -> KeyPair:
 
 
 class KeyStore:
-    """The keys of one role, primary or secondary, in `directory`.
+    """The keys of one host, in `directory`.
 
     Every error is a KeyFileError that names the file and the remedy.
     """
@@ -109,9 +108,10 @@ class KeyStore:
         self.directory = directory
         self._own = directory / "own.key"
         self._trusted = directory / "trusted"
+        self._cluster = directory / "cluster"
 
     def own(self) -> KeyPair:
-        """Return the role's own pair, and generate it if there is none. Concurrent callers get the same pair."""
+        """Return this host's pair, and generate it if there is none. Concurrent callers get the same pair."""
         if not self._own.exists():
             pair = _new_pair()
             _write_new(self._own, pair.public, pair.secret)
@@ -132,94 +132,107 @@ class KeyStore:
             )
         return KeyPair(public, secret)
 
-    def trusted(self, on_fault: Callable[[KeyFileError], object] | None = None) -> dict[str, bytes]:
-        """Return the public keys of the trusted peers by name. Raises KeyFileError if a file is invalid. With
-        `on_fault`, pass the error to it instead, and skip that peer.
+    def trusted(self) -> dict[str, bytes]:
+        """Return the keys from `checkpointd keys trust` by name. Raises KeyFileError if a file is invalid."""
+        return _read_directory(self._trusted, None)
+
+    def accepted(self, on_fault: Callable[[KeyFileError], object]) -> frozenset[bytes]:
+        """Return the keys that may connect: this host's own, the trusted ones, and the cluster's. The error of an
+        invalid file is passed to `on_fault`, and only that peer is omitted.
         """
+        peers = [_read_directory(directory, on_fault) for directory in (self._trusted, self._cluster)]
         try:
-            files = sorted(self._trusted.glob("*.key"))
-        except OSError as error:
-            raise KeyFileError(
-                f"Cannot list {self._trusted}: {error.strerror}. Check its owner and permissions."
-            ) from error
-        found = {}
-        for path in files:
-            if not _NAME.fullmatch(path.stem):
-                continue
-            try:
-                found[path.stem] = _read(path)[0]
-            except KeyFileError as error:
-                if on_fault is None:
-                    raise
-                on_fault(error)
-        return found
+            own = [self.own().public]
+        except KeyFileError as error:
+            on_fault(error)
+            own = []
+        return frozenset([*own, *(key for keys in peers for key in keys.values())])
+
+    def set_cluster_keys(self, keys: Mapping[str, bytes]) -> None:
+        """Make `keys`, by host ID, the keys of the cluster. Writes only differences, and repairs invalid files."""
+        valid = _read_directory(self._cluster, lambda _: None)
+        for path in self._cluster.glob("*.key"):
+            if path.stem not in valid or valid[path.stem] != keys.get(path.stem):
+                _remove(path)
+        for name, key in keys.items():
+            if valid.get(name) != key:
+                _write_new(_path(self._cluster, name), parse_public(key.decode("ascii", "replace")))
 
     def trust(self, name: str, public: bytes) -> None:
         """Trust a peer with this public key. Raises KeyFileError if the name already has another key."""
-        path = self._path(name)
+        path = _path(self._trusted, name)
         public = parse_public(public.decode("ascii", "replace"))
         if not _write_new(path, public) and _read(path)[0] != public:
             raise KeyFileError(
-                f"{name!r} is already trusted with another key. Run `checkpointd keys remove --role "
-                f"{self.directory.name} {name}` first."
+                f"{name!r} is already trusted with another key. Run `checkpointd keys remove {name}` first."
             )
 
     def remove(self, name: str) -> None:
         """Stop trusting this peer, from its next handshake on."""
-        path = self._path(name)
-        try:
-            path.unlink()
-            fsync_directory(path.parent)
-        except FileNotFoundError:
+        if not _remove(_path(self._trusted, name)):
             known = ", ".join(self.trusted()) or "none"
-            raise KeyFileError(
-                f"No peer {name!r} is trusted. Trusted peers: {known}. Specify one of these, or check --role."
-            ) from None
-        except OSError as error:
-            raise KeyFileError(
-                f"Cannot remove {path}: {error.strerror}. The peer is still trusted. Check the permissions of that "
-                "directory."
-            ) from error
+            raise KeyFileError(f"No peer {name!r} is trusted. Trusted peers: {known}. Specify one of these.")
 
-    def stamp(self) -> frozenset[tuple[str, int, int]]:
-        """Return a value that changes whenever a trusted peer is added, removed or changed. Cheap enough for each
-        handshake.
-        """
+    def stamp(self) -> object:
+        """Return a value that changes whenever a peer is added, removed or changed. Cheap enough for each handshake."""
+        return _stamp(self._trusted), _stamp(self._cluster)
+
+
+def _path(directory: Path, name: str) -> Path:
+    if not _NAME.fullmatch(name):
+        raise KeyFileError(
+            f"{name!r} is not a valid peer name. Use up to 64 letters, digits, '.', ':', '_' or '-', starting "
+            "with a letter or a digit."
+        )
+    return directory / f"{name}.key"
+
+
+def _read_directory(directory: Path, on_fault: Callable[[KeyFileError], object] | None) -> dict[str, bytes]:
+    try:
+        files = sorted(directory.glob("*.key"))
+    except OSError as error:
+        raise KeyFileError(f"Cannot list {directory}: {error.strerror}. Check its owner and permissions.") from error
+    found = {}
+    for path in files:
+        if not _NAME.fullmatch(path.stem):
+            continue
         try:
-            with os.scandir(self._trusted) as entries:
-                found = [(entry.name, entry.stat(follow_symlinks=False)) for entry in entries]
-        except FileNotFoundError:
-            return frozenset()
-        except OSError as error:
-            raise KeyFileError(
-                f"Cannot read {self._trusted}: {error.strerror}. Check its owner and permissions."
-            ) from error
-        return frozenset((name, status.st_ino, status.st_mtime_ns) for name, status in found)
-
-    def _path(self, name: str) -> Path:
-        if not _NAME.fullmatch(name):
-            raise KeyFileError(
-                f"{name!r} is not a valid peer name. Use up to 64 letters, digits, '.', ':', '_' or '-', starting "
-                "with a letter or a digit."
-            )
-        return self._trusted / f"{name}.key"
+            found[path.stem] = _read(path)[0]
+        except KeyFileError as error:
+            if on_fault is None:
+                raise
+            on_fault(error)
+    return found
 
 
-def loopback_pair(directory: Path) -> tuple[KeyStore, KeyStore]:
-    """Return the key stores of a primary and a secondary on one machine, which trust each other as "loopback".
+def _stamp(directory: Path) -> frozenset[tuple[str, int, int]]:
+    found = set()
+    try:
+        with os.scandir(directory) as entries:
+            for entry in entries:
+                with contextlib.suppress(FileNotFoundError):  # it has just been removed
+                    status = entry.stat(follow_symlinks=False)
+                    found.add((entry.name, status.st_ino, status.st_mtime_ns))
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        raise KeyFileError(f"Cannot read {directory}: {error.strerror}. Check its owner and permissions.") from error
+    return frozenset(found)
 
-    This is for two daemons of one user that connect over a loopback address. Idempotent.
-    """
-    primary, secondary = KeyStore(directory / "primary"), KeyStore(directory / "secondary")
-    for store, peer in ((primary, secondary), (secondary, primary)):
-        public = peer.own().public
-        trusted = store.trusted().get(LOOPBACK)
-        if trusted == public:
-            continue  # nothing is written, so that a daemon can restart with a full disk
-        if trusted is not None:
-            store.remove(LOOPBACK)  # the peer's pair was regenerated
-        store.trust(LOOPBACK, public)
-    return primary, secondary
+
+def _remove(path: Path) -> bool:
+    """Remove a key file durably. Returns False if it does not exist."""
+    try:
+        path.unlink()
+        fsync_directory(path.parent)
+    except FileNotFoundError:
+        return False
+    except OSError as error:
+        raise KeyFileError(
+            f"Cannot remove {path}: {error.strerror}. The peer is still trusted. Check the permissions of that "
+            "directory."
+        ) from error
+    return True
 
 
 def _write_new(path: Path, public: bytes, secret: bytes | None = None) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import zmq
 from zmq.utils import z85
@@ -16,7 +16,6 @@ from checkpointd.wire.sockets import ZAP_DOMAIN
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.sockets import Context, Socket
 
 log = logging.getLogger(__name__)
@@ -24,6 +23,14 @@ log = logging.getLogger(__name__)
 _ADDRESS: Final = "inproc://zeromq.zap.01"  # fixed by RFC 27
 _VERSION: Final = b"1.0"
 _LOGGED_KEYS_MAX: Final = 64  # distinct denied keys that are logged; further ones are only counted
+
+
+class KeySource(Protocol):
+    """The public keys that may connect; see KeyStore. Called in the authenticator's thread."""
+
+    def stamp(self) -> object: ...
+
+    def accepted(self, on_fault: Callable[[KeyFileError], object]) -> frozenset[bytes]: ...
 
 
 class Authenticator:
@@ -37,11 +44,11 @@ class Authenticator:
     before the routers bind.
     """
 
-    def __init__(self, context: Context, keys: KeyStore, *, on_fatal: Callable[[BaseException], None]) -> None:
+    def __init__(self, context: Context, keys: KeySource, *, on_fatal: Callable[[BaseException], None]) -> None:
         self._keys = keys
         self._on_fatal = on_fatal
-        self._stamp: object = None  # KeyStore.stamp() of the keys in `_trusted`; None: the keys have to be read
-        self._trusted: dict[bytes, str] = {}
+        self._stamp: object = None  # KeySource.stamp() of the keys in `_trusted`; None: the keys have to be read
+        self._trusted: frozenset[bytes] = frozenset()
         self._logged_keys: set[bytes] = set()
         self.accepted = 0  # handshakes since the start
         self.denied = 0
@@ -89,7 +96,7 @@ class Authenticator:
             self._refresh()
         except KeyFileError as error:
             log.error("All connections are denied. %s", error)
-            self._trusted, self._stamp = {}, None
+            self._trusted, self._stamp = frozenset(), None
         if key in self._trusted:
             self.accepted += 1
             return b"200", b"OK", key  # the router receives the key as the User-Id of each message
@@ -97,8 +104,9 @@ class Authenticator:
         if key not in self._logged_keys and len(self._logged_keys) < _LOGGED_KEYS_MAX:
             self._logged_keys.add(key)
             log.warning(
-                "Denied a connection from %s: the key %s is not trusted. If that host is one of your primaries, run "
-                "`checkpointd keys trust --role secondary NAME 'KEY'` with its name and this key.",
+                "Denied a connection from %s: the key %s is not trusted. If that host is the other host of a pair, run "
+                "`checkpointd keys trust NAME 'KEY'` with its name and this key. A host that has just joined the "
+                "cluster is trusted within seconds.",
                 request[1].decode("ascii", "replace"),
                 key.decode("ascii"),
             )
@@ -107,8 +115,7 @@ class Authenticator:
     def _refresh(self) -> None:
         stamp = self._keys.stamp()
         if stamp != self._stamp:
-            trusted = self._keys.trusted(lambda fault: log.error("A peer cannot connect. %s", fault))
-            self._trusted = {key: name for name, key in trusted.items()}
+            self._trusted = self._keys.accepted(lambda fault: log.error("A peer cannot connect. %s", fault))
             self._stamp = stamp
 
 

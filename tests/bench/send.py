@@ -21,7 +21,7 @@ from checkpointd.primary.send.compression_policy import WARM_UP, AdaptiveCompres
 from checkpointd.primary.send.compressor import Compressor
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.frames import Kind
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from tests.bench import sink
 
@@ -85,9 +85,9 @@ def _flow(records: list[list[bytes]], parts: int, compressor: Compressor | None)
     session = SendSession(1, 0, DigestKey(bytes(32)))
     frames = [[Frame(Kind.PAGES, memoryview(one), session.key.digest(one)) for one in kind] for kind in records]
     with tempfile.TemporaryDirectory() as directory, new_context() as context:
-        near, far = loopback_pair(Path(directory))
-        with sink.process("ours", nbytes, str(far.directory)) as (port, key, printed):
-            link = BulkLink(context, Endpoint("127.0.0.1", key.encode(), bulk_port=port), near.own())
+        keys = KeyStore(Path(directory))
+        with sink.process("ours", nbytes, str(keys.directory)) as (port, key, printed):
+            link = BulkLink(context, Endpoint("127.0.0.1", key.encode(), bulk_port=port), keys.own())
             sender = Sender(link, events.put, events.put, lambda staged, nbytes: None, compressor)
             sender.start()
             for part in range(FIRST + parts):

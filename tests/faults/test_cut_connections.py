@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from tests.support.rigs import stalled_router
 
 CUTS, KILLED = 400, 4
@@ -16,7 +16,7 @@ def test_router_with_stalled_input_survives_cut_connections(tmp_path: Path) -> N
     """With ZMTP heartbeats enabled, libzmq up to 4.3.5 aborts at the first cut (#3937): the heartbeat timer fires on a
     closed connection that still has input. That is why sockets.py disables them.
     """
-    loopback_pair(tmp_path)  # create the keys before the processes race for them
+    KeyStore(tmp_path).own()  # create the keys before the processes race for them
 
     def run(*arguments: str) -> subprocess.Popen[str]:
         command = (sys.executable, stalled_router.__file__, arguments[0], str(tmp_path), *arguments[1:])

@@ -16,7 +16,7 @@ import zmq
 
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.wire.frames import Header, Kind
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import get, metrics_of, resource_usage, status_of, url_of
@@ -166,8 +166,8 @@ def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair:
     """The peer uses the key of the engine that protects the guest, on separate connections."""
     generator = random.Random(SEED + 2)
     guest, secondary, engine = pair.protected("dirty:32@50")
-    own, peer = loopback_pair(pair.directory / "state" / "keys")
-    endpoint = Endpoint("127.0.0.1", peer.own().public, *secondary.ports)
+    own = KeyStore(pair.directory / "state" / "keys")
+    endpoint = Endpoint("127.0.0.1", own.own().public, *secondary.ports)
     context = new_context()
     acceptor = secondary.service._server
 

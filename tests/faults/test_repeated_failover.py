@@ -13,7 +13,7 @@ from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
 
@@ -38,7 +38,7 @@ def guest_on(host: Rig, namespace: str) -> DomainInfo:
 
 
 def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
-    loopback_pair(tmp_path / "keys")
+    KeyStore(tmp_path / "keys").own()
     for name in ("a", "b"):
         shutil.copytree(tmp_path / "keys", tmp_path / name / "state" / "keys")
     with nothing_leaks(), Rig(tmp_path / "a") as a, Rig(tmp_path / "b") as b:

@@ -30,7 +30,7 @@ from checkpointd.preflight.gather import gather
 from checkpointd.preflight.local_checks import exit_code, run_checks
 from checkpointd.preflight.result import CheckResult, Verdict
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from tests.support.rigs.pair import Guest, Pair, Secondary
 
 
@@ -132,7 +132,7 @@ def test_copy_of_a_protected_guest_is_refused(pair: Pair, guest: Guest, secondar
 def test_start_gate_query_reports_replica_and_running_guest(pair: Pair, guest: Guest, secondary: Secondary) -> None:
     """A rebooted host queries the secondary before it starts the guest from disks that may be stale."""
     state_dir = pair.directory / "state"
-    public = loopback_pair(state_dir / "keys")[1].own().public
+    public = KeyStore(state_dir / "keys").own().public
     record = Ownership(guest.info.uuid, peer=PeerAddress("127.0.0.1", secondary.ports[0], public.decode()))
 
     def objection() -> str | None:

@@ -24,7 +24,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util import codec
 from checkpointd.wire import messages as m
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
 from tests.support import ROOT
 from tests.support.fakes.disk_writes import written, zeroed
@@ -46,7 +46,7 @@ class Scene:
         self.folder = folder
         self.xen: FakeDomains = install(folder)
         self.context = new_context()
-        self.keys = loopback_pair(folder / "keys")[0]
+        self.keys = KeyStore(folder / "keys")
         control, bulk = free_port(), free_port()
         self.ports = control, bulk
 

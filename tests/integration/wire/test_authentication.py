@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, VERSION, Header, Kind, pack
-from checkpointd.wire.keys import KeyPair, KeyStore, loopback_pair
+from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import encode
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_context
 from checkpointd.wire.zap import Authenticator
@@ -73,7 +73,7 @@ def test_unauthenticated_peers_are_denied(rig: Rig, caplog: pytest.LogCaptureFix
         wrong = rig.link(keys=KeyPair(*zmq.curve_keypair()))
         wrong.hello(HELLO)
         until(lambda: authenticator.denied >= 1, "the denial")
-        until(lambda: "keys trust --role secondary" in str(wrong.problem), "the hint")
+        until(lambda: "keys trust" in str(wrong.problem), "the hint")
     assert sum("Denied a connection" in record.getMessage() for record in caplog.records) == 1
 
     # A trusted peer that has the wrong key for the secondary.
@@ -236,7 +236,7 @@ def test_oversized_message_closes_only_its_connection(rig: Rig, tmp_path: Path, 
 
 def test_authenticator_can_be_recreated_immediately(tmp_path: Path) -> None:
     """Repeated, because libzmq frees the address of a closed socket asynchronously."""
-    keys, _ = loopback_pair(tmp_path)
+    keys = KeyStore(tmp_path)
     failures: list[BaseException] = []
     with new_context() as context:
         for _ in range(300):

@@ -12,7 +12,7 @@ import zmq
 
 from checkpointd.util.errors import WireError
 from checkpointd.wire.frames import FrameError
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.messages import Ack, EngineLost, GuestCondition, Hello, HelloAck, Query, encode
 from checkpointd.wire.server import ReplicationServer, SendResult
 from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, Endpoint, new_context
@@ -192,7 +192,7 @@ def test_callback_error_ends_thread_and_is_reported(rig: Rig, side: str) -> None
 
 def test_run_raises_callback_error_and_frees_ports(tmp_path: Path) -> None:
     files = descriptors()
-    keys = loopback_pair(tmp_path)[1]
+    keys = KeyStore(tmp_path)
     context = new_context()
     first = Secondary(context, keys)
     server = first.server

@@ -79,14 +79,10 @@ def exchange_keys(primary: Machine, secondary: Machine) -> None:
     token = primary.ssh(f"cat {known}", check=False).out
     if token and secondary.ssh(f"cat {known}", check=False).out == token:
         return
-    for one, its_role, other, role in (
-        (primary, "primary", secondary, "secondary"),
-        (secondary, "secondary", primary, "primary"),
-    ):
-        key = one.ssh(f"checkpointd keys show --quiet --role {its_role}").out.strip()
+    for one, other in ((primary, secondary), (secondary, primary)):
+        key = one.ssh("checkpointd keys show --quiet").out.strip()
         other.ssh(
-            f"checkpointd keys remove --role {role} {one.name} >/dev/null 2>&1;"
-            f" checkpointd keys trust --role {role} {one.name} {shlex.quote(key)}"
+            f"checkpointd keys remove {one.name} >/dev/null 2>&1; checkpointd keys trust {one.name} {shlex.quote(key)}"
         )
     token = secrets.token_hex()
     for host in (primary, secondary):

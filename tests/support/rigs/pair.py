@@ -44,7 +44,7 @@ from checkpointd.wire import messages
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import Kind
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
@@ -259,7 +259,7 @@ class Secondary:
             self.service = SecondaryService(
                 SecondaryOptions(state_dir=state, run_dir=directory / "run", **chosen),
                 EmbeddedHypervisor("secondary", directory / "run"),
-                keys=loopback_pair(state / "keys")[1],
+                keys=KeyStore(state / "keys"),
                 context=context,
                 metrics=self.metrics,
             )
@@ -375,8 +375,8 @@ class Engine:
             records = hypervisor.records(state)
             context = new_context()
             stack.callback(context.term)
-            own, peer = loopback_pair(state / "keys")
-            endpoint = Endpoint("127.0.0.1", peer.own().public, *ports)
+            own = KeyStore(state / "keys").own()
+            endpoint = Endpoint("127.0.0.1", own.public, *ports)
             domain = hypervisor.attach(guest.info.domid)
             stack.callback(domain.close)
             self.domain = domain
@@ -390,7 +390,7 @@ class Engine:
                 lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(address, domain.info.disks),
             )
             block = records.reserve_epochs(guest.info.uuid)
-            self.gate = Gate(context, endpoint, own.own())
+            self.gate = Gate(context, endpoint, own)
             self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(PrimaryState))
             self.service = PrimaryService(
                 PrimaryOptions(
@@ -409,7 +409,7 @@ class Engine:
                 control=lambda deliver, fatal: ControlLink(
                     context,
                     endpoint,
-                    own.own(),
+                    own,
                     heartbeat_s=chosen["heartbeat"] / 1e9,
                     deliver=deliver,
                     on_error=fatal,

@@ -35,7 +35,7 @@ from checkpointd.wire import messages as m
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import Header, Kind, PartEnd, seal
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import Hypervisor
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-    from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.sockets import Context
 
 LIMIT_S = 20.0  # for any wait
@@ -308,7 +307,8 @@ class SecondaryLab:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.context = new_context()
-        self.primary_keys, self.secondary_keys = loopback_pair(directory / "keys")
+        self.primary_keys, self.secondary_keys = KeyStore(directory / "primary-keys"), KeyStore(directory / "keys")
+        self.secondary_keys.trust("alpha", self.primary_keys.own().public)
         self.secondary = SecondaryRig(directory, self.context, self.secondary_keys)
         self.engines: list[ScriptedEngine] = []
 

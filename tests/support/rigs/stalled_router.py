@@ -1,7 +1,7 @@
 """Two programs: a bulk port that is seldom read, and primaries that disconnect while it is stalled.
 
 `serve KEYS` prints its port, and after each read the number of connections that have delivered data. `call KEYS PORT`
-fills connections and closes them, until it is killed. KEYS is the directory of loopback_pair().
+fills connections and closes them, until it is killed. KEYS is the key directory.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import zmq
 
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, Traffic, bound_port, dealer, new_context, router
 from checkpointd.wire.zap import Authenticator
 
@@ -24,7 +24,7 @@ STALL = 0.1  # s
 
 
 def serve(keys: Path) -> None:
-    store = loopback_pair(keys)[1]
+    store = KeyStore(keys)
     context = new_context()
     authenticator = Authenticator(context, store, on_fatal=print)
     socket = router(context, "127.0.0.1", 0, store.own(), TRAFFIC)
@@ -39,11 +39,11 @@ def serve(keys: Path) -> None:
 
 
 def call(keys: Path, port: int) -> None:
-    primary, secondary = loopback_pair(keys)
-    endpoint = Endpoint("127.0.0.1", secondary.own().public, bulk_port=port)
+    own = KeyStore(keys).own()
+    endpoint = Endpoint("127.0.0.1", own.public, bulk_port=port)
     context = zmq.Context(io_threads=2)
     while True:
-        sockets = [dealer(context, endpoint, primary.own(), TRAFFIC) for _ in range(CONNECTIONS)]
+        sockets = [dealer(context, endpoint, own, TRAFFIC) for _ in range(CONNECTIONS)]
         for _ in range(MESSAGES):
             for socket in sockets:
                 if socket.poll(round(1000 * STALL), zmq.POLLOUT):

@@ -18,7 +18,7 @@ from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import FrameError, Header, Kind
-from checkpointd.wire.keys import KeyPair, KeyStore, loopback_pair
+from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import FromSecondary, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused
 from checkpointd.wire.server import ReplicationServer
 from checkpointd.wire.sockets import CONTROL, Endpoint, Traffic, dealer, new_context
@@ -201,7 +201,8 @@ class Rig:
 
     def __init__(self, directory: Path) -> None:
         self.stack = ExitStack()
-        self.primary_keys, self.secondary_keys = loopback_pair(directory)
+        self.primary_keys, self.secondary_keys = KeyStore(directory / "alpha"), KeyStore(directory / "beta")
+        self.secondary_keys.trust("alpha", self.primary_keys.own().public)
         self.context = new_context()
         self.peers = new_context()
         self.stack.callback(self.context.term)

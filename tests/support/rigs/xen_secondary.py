@@ -22,7 +22,7 @@ from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.hypervisor.xen.toolstack import migration_detect, permissions
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
 from tests.support.fakes.xl import FakeDomains
 
@@ -112,7 +112,7 @@ class XenSecondary:
             options,
             cast("Hypervisor", FakeXen(folder)),
             context=self.context,
-            keys=loopback_pair(folder / "keys")[1],
+            keys=KeyStore(folder / "keys"),
             metrics=SecondaryMetrics(list(SecondaryState)),
             make_fence=lambda *_: CountingFence(folder),
         )

@@ -58,7 +58,7 @@ def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
     archive = tmp_path / "report.tar.gz"
     places = [f"--run-dir={run}", f"--state-dir={state}", f"--config={config}", f"--output={archive}"]
-    PLANTED["key"] = KeyStore(state / "keys" / "secondary").own().secret.decode()
+    PLANTED["key"] = KeyStore(state / "keys").own().secret.decode()
     assert main(["diagnose", *places]) == 0
     assert archive.stat().st_mode & 0o777 == 0o600
     with tarfile.open(archive) as packed:

@@ -14,7 +14,7 @@ from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.demo.ports import free_port
 from checkpointd.util.errors import KeyFileError, StateError
 from checkpointd.util.spawn import module_command
-from checkpointd.wire.keys import loopback_pair
+from checkpointd.wire.keys import KeyStore
 
 PRINTING = [["--help"], ["--version"], ["keys", "show"], *([command, "--help"] for command in COMMANDS)]
 
@@ -79,7 +79,7 @@ FULL = "import os, resource as r, sys; r.setrlimit(r.RLIMIT_FSIZE, (0, 0)); os.e
 def test_full_state_or_run_directory_is_reported(tmp_path: Path, command: str, used: bool) -> None:
     """RLIMIT_FSIZE simulates the full disk."""
     if used:
-        loopback_pair(tmp_path / "state" / "keys")
+        KeyStore(tmp_path / "state" / "keys").own()
     more = {
         "keys": ["trust", "B", "x" * 40],
         "secondary": ["--no-metrics", f"--control-port={free_port()}", f"--bulk-port={free_port()}"],

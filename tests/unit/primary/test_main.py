@@ -22,7 +22,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
-from checkpointd.wire.keys import KeyStore, loopback_pair
+from checkpointd.wire.keys import KeyStore
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 
@@ -191,16 +191,14 @@ def test_protect_logs_unsafe_risks_first(tmp_path: Path, caplog: pytest.LogCaptu
     ]
 
 
-def test_client_keys_ignore_loopback_key_for_remote_secondary(tmp_path: Path) -> None:
-    """After a trial on one machine, the only other trusted key is used, whatever its name."""
-    loopback_pair(tmp_path / "keys")
+def test_client_keys_remote_secondary_uses_only_trusted_key_whatever_its_name(tmp_path: Path) -> None:
     options = PrimaryOptions(
         domid=4, state_dir=tmp_path, run_dir=tmp_path, secondary=SecondaryAddress("standby.lan", 1, 2)
     )
     with pytest.raises(KeyFileError, match=r"standby\.lan"):
         main.client_keys(options)
     key = KeyStore(tmp_path / "other").own().public
-    KeyStore(tmp_path / "keys" / "primary").trust("B", key)
+    KeyStore(tmp_path / "keys").trust("B", key)
     assert main.client_keys(options)[1].key == key
 
 

@@ -16,7 +16,7 @@ import zmq
 from checkpointd.cli import keys as command
 from checkpointd.util.errors import KeyFileError
 from checkpointd.wire import keys
-from checkpointd.wire.keys import LOOPBACK, KeyStore, loopback_pair, parse_public, read_public
+from checkpointd.wire.keys import KeyStore, parse_public, read_public
 from checkpointd.wire.sockets import is_loopback, raise_file_limit
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def store(tmp_path: Path) -> KeyStore:
-    return KeyStore(tmp_path / "keys" / "primary")
+    return KeyStore(tmp_path / "keys")
 
 
 def mode(path: Path) -> int:
@@ -147,7 +147,7 @@ def test_peers_can_be_trusted_listed_and_removed(store: KeyStore) -> None:
     assert store.trusted() == {"a.host": first, "b-host": second}
     assert len({empty, one, store.stamp()}) == 3
     store.trust("a.host", first)  # idempotent
-    with pytest.raises(KeyFileError, match=r"keys remove --role .* a\.host"):
+    with pytest.raises(KeyFileError, match=r"keys remove a\.host"):
         store.trust("a.host", second)
     store.remove("b-host")
     assert store.trusted() == {"a.host": first}
@@ -168,23 +168,32 @@ def test_trust_invalid_key_is_refused(store: KeyStore, key: str) -> None:
     assert store.trusted() == {}
 
 
-def test_loopback_pair_creates_mutually_trusted_keys(tmp_path: Path) -> None:
-    primary, secondary = loopback_pair(tmp_path)
-    assert primary.trusted() == {LOOPBACK: secondary.own().public}
-    assert secondary.trusted() == {LOOPBACK: primary.own().public}
-    assert primary.own() != secondary.own()
-    before = (primary.own(), secondary.own())
-    loopback_pair(tmp_path)
-    assert (primary.own(), secondary.own()) == before
-    (primary.directory / "own.key").unlink()
-    loopback_pair(tmp_path)
-    assert secondary.trusted() == {LOOPBACK: primary.own().public}
+def test_accepted_has_own_trusted_and_cluster_keys(store: KeyStore) -> None:
+    manual, first, second = new_public(), new_public(), new_public()
+    faults: list[KeyFileError] = []
+    own = store.own().public
+    assert store.accepted(faults.append) == {own}
+    store.trust("beta", manual)
+    stamp = store.stamp()
+    store.set_cluster_keys({"beta": first, "gamma": second, "delta": manual})
+    assert store.stamp() != stamp
+    assert store.accepted(faults.append) == {own, manual, first, second}
+    store.set_cluster_keys({"gamma": second})
+    assert store.accepted(faults.append) == {own, manual, second}
+    assert store.trusted() == {"beta": manual}
+    assert faults == []
 
 
-def test_loopback_pair_existing_keys_need_no_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = loopback_pair(tmp_path)[0].own()
+def test_set_cluster_keys_writes_only_changed_or_damaged_files(
+    store: KeyStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts = {"beta": new_public()}
+    store.set_cluster_keys(hosts)
+    (store.directory / "cluster" / "beta.key").write_text("damaged")
+    store.set_cluster_keys(hosts)
+    assert hosts["beta"] in store.accepted(print)
     monkeypatch.setattr(keys, "_write_new", Mock(side_effect=KeyFileError("No space left on device")))
-    assert loopback_pair(tmp_path)[0].own() == before
+    store.set_cluster_keys(hosts)
 
 
 def test_read_public_accepts_public_key_and_refuses_secret(store: KeyStore, tmp_path: Path) -> None:
@@ -210,13 +219,13 @@ def run(tmp_path: Path, *arguments: str) -> int:
 
 
 def test_keys_command_shows_trusts_lists_and_removes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(tmp_path, "show", "--role", "secondary", "--quiet") == 0
+    assert run(tmp_path, "show", "--quiet") == 0
     shown = parse_public(capsys.readouterr().out)
-    assert shown == KeyStore(tmp_path / "keys" / "secondary").own().public
-    assert run(tmp_path, "show", "--role", "secondary") == 0
+    assert shown == KeyStore(tmp_path / "keys").own().public
+    assert run(tmp_path, "show") == 0
     out = capsys.readouterr().out
     assert shown.decode() in out
-    assert "keys trust --role primary NAME" in out
+    assert "keys trust NAME" in out
 
     assert run(tmp_path, "trust", "standby", shown.decode()) == 0
     file = tmp_path / "peer.key"
@@ -227,7 +236,7 @@ def test_keys_command_shows_trusts_lists_and_removes(tmp_path: Path, capsys: pyt
     lines = capsys.readouterr().out.splitlines()
     assert lines == [f"other    {file.read_text()}", f"standby  {shown.decode()}"]
     assert run(tmp_path, "remove", "other") == 0
-    assert KeyStore(tmp_path / "keys" / "primary").trusted() == {"standby": shown}
+    assert KeyStore(tmp_path / "keys").trusted() == {"standby": shown}
     with pytest.raises(KeyFileError, match="40 characters"):
         run(tmp_path, "trust", "third", str(tmp_path / "absent"))
 
@@ -247,11 +256,11 @@ def test_raise_file_limit_reaches_hard_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_loopback_pair_permissive_umask_creates_private_directories(tmp_path: Path) -> None:
+def test_key_store_permissive_umask_creates_private_directories(tmp_path: Path) -> None:
     """With per-user groups the umask is 002, and the parent of one key directory is also the next one's."""
     before = os.umask(0o002)
     try:
-        loopback_pair(tmp_path / "state" / "keys")
-        loopback_pair(tmp_path / "state" / "keys")
+        KeyStore(tmp_path / "state" / "keys").trust("beta", new_public())
+        KeyStore(tmp_path / "state" / "keys").own()
     finally:
         os.umask(before)

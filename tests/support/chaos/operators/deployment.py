@@ -120,15 +120,11 @@ class Deployment(Closing):
             self.create(guest, self.machines[guest.number % len(self.machines)])
 
     def _exchange_keys(self) -> None:
-        def key(machine: Machine, role: str) -> str:
-            return self.command(machine, "keys", "show", "--quiet", "--role", role).strip()
-
         for one in self.machines:
+            key = self.command(one, "keys", "show", "--quiet").strip()
             for other in self.machines:
                 if one is not other:
-                    trust = ("keys", "trust", "--role")
-                    self.command(one, *trust, "primary", other.link, key(other, "secondary"))
-                    self.command(other, *trust, "secondary", one.name, key(one, "primary"))
+                    self.command(other, "keys", "trust", one.link, key)
 
     def command(self, machine: Machine, *arguments: str) -> str:
         code, text = machine.call(arguments[0], *arguments)
