@@ -7,13 +7,9 @@ import time
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.daemon.config import ROUND_TRIPS_LOST
 from checkpointd.ha.fencing.command import CommandFence, check_executable, fence_environment
-from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.peer_fencing import FenceSchedule
-from checkpointd.wire.contact import uptime_ns
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,8 +42,7 @@ class SecondaryFencer:
     ) -> None:
         """`term`: the guest's term on this host. `report` is called with the result, on the background thread."""
         self._command = options.peer_fence_command
-        # Lower bound of the secondary's heartbeat timeout on a slow link. Its failure detector uses the same rule.
-        self._min_timeout_ns = 0
+        self._timeout = options.fence_timeout / 1e9
         self._info = info
         self._term = term
         self._peer = peer
@@ -59,41 +54,33 @@ class SecondaryFencer:
         """Check that the fence command, if there is one, is executable."""
         return check_executable(OPTION, self._command) if self._command is not None else None
 
-    def schedule(self) -> FenceSchedule | None:
-        """Return the fencing windows; call this at each tick. None: there is no command, it is already running, or
-        reconnecting has not failed for long enough.
+    def can_fence(self) -> bool:
+        """Return whether start() may be called. An engine that has never reached the secondary never fences it, so
+        that a host that boots during a partition does not power off the survivor.
         """
-        contact, ack, lost_ns = self._control.contact, self._peer.hello_ack, self._control.lost_ns
-        self._min_timeout_ns = max(self._min_timeout_ns, ROUND_TRIPS_LOST * self._control.round_trip_ns)
-        if self._command is None or ack is None or contact is None:
-            return None
-        if lost_ns is None or time.monotonic_ns() - lost_ns < RECONNECT_NS or self._call.running:
-            return None
-        windows = FenceWindows(max(ack.peer_timeout_ns, self._min_timeout_ns), ack.fence_ns)
-        return FenceSchedule(contact, windows, uptime_ns())
+        lost_ns = self._control.lost_ns
+        if self._command is None or self._peer.hello_ack is None or self._call.running:
+            return False
+        return lost_ns is not None and time.monotonic_ns() - lost_ns >= RECONNECT_NS
 
     def start(self) -> None:
         """Start the command. Its result is reported as PeerFenced or FenceFailed."""
-        last_contact_ns, schedule = self._control.last_received_ns, self.schedule()
-        if schedule is None:
+        last_contact_ns = self._control.last_received_ns
+        if not self.can_fence():
             self._report(e.FenceFailed())
-        elif not self._call.start(lambda: self._report(self._fence(schedule, last_contact_ns))):
+        elif not self._call.start(lambda: self._report(self._fence(last_contact_ns))):
             self._report(e.FenceFailed("cannot start a thread for the command"))
 
-    def _fence(self, schedule: FenceSchedule, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:
-        """Run the command, unless the secondary has responded since `last_contact_ns` or this host's window has closed.
-
-        The command is cancelled if the secondary responds meanwhile. Its replica is then valid, and its own fencing
-        window has begun: if the link breaks again, it may fence this host.
-        """
+    def _fence(self, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:
+        """Run the command, and cancel it if the secondary has responded since `last_contact_ns`."""
         control, ack = self._control, self._peer.hello_ack
-        assert self._command is not None, "checked by schedule()"
-        assert ack is not None, "checked by schedule()"
+        assert self._command is not None, "checked by can_fence()"
+        assert ack is not None, "checked by can_fence()"
 
         def responded() -> bool:
             return control.last_received_ns != last_contact_ns
 
-        if responded() or not schedule.windows.primary_may_fence(schedule.contact, uptime_ns()):
+        if responded():
             return e.FenceFailed()
         log.warning(
             "The secondary at %s is unreachable. Fencing its host. If that succeeds, the guest continues "
@@ -101,7 +88,7 @@ class SecondaryFencer:
             control.peer_address,
         )
         target = fence_environment(self._info.uuid, self._info.name, None, control.peer_address, ack.secondary.boot_id)
-        result = CommandFence(self._command, target, option=OPTION, unwanted=responded).fence(ack.fence_ns / 1e9)
+        result = CommandFence(self._command, target, option=OPTION, unwanted=responded).fence(self._timeout)
         if result.fenced:
             return e.PeerFenced(self._term + OVERRIDE_TERM_STEP, control.last_received_ns or 0, result.detail)
         if responded():

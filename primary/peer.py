@@ -46,13 +46,12 @@ class SecondaryPeer:
         stats: PrimaryStats,
         synced: Callable[[int], None],
         on_checksums: Callable[[messages.RegionsReply], object],
-        fences: bool,
         generations: tuple[str, ...] = (),
     ) -> None:
         """`part_bytes`: the most memory that one part takes on the secondary. `watch` returns a Fence that detects the
         exit of the secondary's process. `introduce` is called with each session's number before its first message.
         `synced` is called with each epoch that is durable on the secondary's disks, and `on_checksums` with each reply
-        about disk regions. `fences`: --peer-fence-command is set. `generations`: see Hello.
+        about disk regions. `generations`: see Hello.
         """
         self._domain = domain
         self._term = term
@@ -62,7 +61,6 @@ class SecondaryPeer:
         self._stats = stats
         self._synced = synced
         self._on_checksums = on_checksums
-        self._fences = fences
         self._generations = generations
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
         self._process: HostIdentity | None = None  # the process that accepted the last session
@@ -90,7 +88,6 @@ class SecondaryPeer:
             static_records=self._domain.static_records(),
             first_epoch=first_epoch,
             resume=resume,
-            fences=self._fences,
             generations=self._generations,
         )
 

@@ -58,7 +58,7 @@ DISCARD_TIMEOUT = 30.0  # s; time for the sender to stop reading the arenas. It 
 # s; a pause that exceeds --suspend-timeout by this much is stuck. Pauses take milliseconds, and a call that hangs keeps
 # the guest suspended.
 PAUSE_LIMIT = 15.0
-TICK_NS = 250_000_000  # tick period while idle. The fence command must be started within a window of one second
+TICK_NS = 250_000_000  # tick period while idle; a quarter of the default peer timeout
 STATS_INTERVAL = 0.5  # s; between two readings of the output buffer, each of which costs a call to the guest's host
 # s; between two checks for ballooned-out memory. The guest may reclaim it immediately, and its balloon driver backs off
 # for a second if that fails.
@@ -134,7 +134,6 @@ class PrimaryService:
             stats=self._stats,
             synced=lambda epoch: self._checkpointer.synced(epoch),
             on_checksums=self._on_checksums,
-            fences=options.peer_fence_command is not None,
             generations=generations,
         )
         self._memory = MemoryCapture(
@@ -316,8 +315,8 @@ class PrimaryService:
             event = self._events.get(timeout=wait / 1e9) if wait else self._events.get_nowait()
         except queue.Empty:
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
-            waiting_ns, schedule = self._stats.output_waiting(), self._fencer.schedule()
-            event = e.Tick(last_contact_ns, sent, waiting_ns, schedule, self._control.round_trip_ns)
+            waiting_ns, can_fence = self._stats.output_waiting(), self._fencer.can_fence()
+            event = e.Tick(last_contact_ns, sent, waiting_ns, can_fence, self._control.round_trip_ns)
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, e.Sent):

@@ -35,9 +35,8 @@ from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError, StateError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
-from checkpointd.util.proc import identify
+from checkpointd.util.proc import identify, uptime_ns
 from checkpointd.wire import messages
-from checkpointd.wire.contact import uptime_ns
 from checkpointd.wire.server import ReplicationServer
 
 if TYPE_CHECKING:

@@ -100,6 +100,7 @@ class CommonOptions(DaemonOptions):
     state_dir: Path = setting(
         directory(), paths.default_state_dir, "directory for keys and ownership records; must survive a reboot"
     )
+    fence_timeout: int = setting(duration("100ms", "10m"), "5s", "how long fencing the peer's host may take")
 
     @property
     def unsafe(self) -> list[str]:
@@ -182,6 +183,12 @@ class PrimaryOptions(CommonOptions):
         "with --on-peer-loss continue: command that powers off the host of an unresponsive secondary, so that network "
         "output can resume. Exit code 0 means fenced. Environment and timeout are as for the secondary's "
         "--fence-command",
+    )
+    fence_delay: int = setting(
+        duration("100ms", "1h"),
+        "10s",
+        "how long the secondary must be unreachable before the primary fences it. If only the link has failed, the "
+        "secondary fences first within this time",
     )
     suspend_timeout: int = setting(
         duration("10ms", "10m"), "5s", "how long the guest may take to suspend for a checkpoint", advanced=True
@@ -318,9 +325,6 @@ class SecondaryOptions(CommonOptions):
         duration("0s", "1h"),
         "15s",  # the supervisor kills a hung engine after 10 s, and then resumes the guest
         "if only the primary's process has died and its guest is suspended: how long to wait for a new primary",
-    )
-    fence_timeout: int = setting(
-        duration("100ms", "10m"), "5s", "timeout for fencing the primary; the guest is not started if fencing fails"
     )
     fence_command: tuple[str, ...] | None = setting(
         command(),

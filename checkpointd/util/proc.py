@@ -6,6 +6,7 @@ import errno
 import os
 import select
 import signal
+import time
 from functools import cache
 from pathlib import Path
 
@@ -22,6 +23,11 @@ PF_EXITING, PF_SIGNALED = 0x4, 0x400
 def machine_boot() -> str:
     """Return the kernel's boot ID, which is the same in all containers. See proc(5)."""
     return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+
+
+def uptime_ns() -> int:
+    """Return the time since this host booted, including time in suspend, which the monotonic clock omits."""
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
 def boot_id() -> str:

@@ -14,7 +14,6 @@ import zmq
 from checkpointd.util.errors import WireError
 from checkpointd.util.wake import Wake
 from checkpointd.wire import connect_errors
-from checkpointd.wire.contact import LastContact, uptime_ns
 from checkpointd.wire.frames import FrameError
 from checkpointd.wire.messages import Hello, encode
 from checkpointd.wire.session import ControlSession, LoopProgress
@@ -83,8 +82,6 @@ class ControlLink:
         self.problem: Problem | None = connect_errors.connecting(endpoint)  # why there is no connection
         # When to replace the socket by a new one, unless it connects before; None: it has connected.
         self._reopen_at: int | None = None
-        # The last contact, of whatever session, by uptime_ns(); None: there was none. Any thread may read it.
-        self.contact: LastContact | None = None
         # When the last connection that delivered a message ended, by the link's clock; None: it is still open.
         self.lost_ns: int | None = None
         self.peer_address = ""  # the secondary's IP address; "": nothing was received yet
@@ -256,10 +253,6 @@ class ControlLink:
                 continue
             self.last_received_ns, self.lost_ns = now, None
             self.peer_address = str(frames[0].get("Peer-Address"))
-            if self._session.contact is not None:
-                slept_ns = uptime_ns() - now
-                asked, answered = self._session.contact
-                self.contact, self._session.contact = LastContact(asked + slept_ns, answered + slept_ns), None
             if self._session.rtt_ns is not None and self._on_rtt is not None:
                 self._on_rtt(self._session.rtt_ns)
                 self._session.rtt_ns = None

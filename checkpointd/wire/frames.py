@@ -151,7 +151,7 @@ def _json(uses: str = "") -> _Shape:
 
 _SHAPES: Final = {
     Kind.HELLO: _json(),
-    Kind.HEARTBEAT: _shape("epoch", low=40, high=40),
+    Kind.HEARTBEAT: _shape("epoch", low=32, high=32),
     Kind.QUERY: _shape("epoch part"),
     Kind.INVALIDATE: _json("flags"),
     Kind.END: _json("flags"),
@@ -159,7 +159,7 @@ _SHAPES: Final = {
     Kind.REGIONS_REQUEST: _shape(low=24, high=24),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
-    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=40, high=168),  # 8 bytes more for each of up to 16 disks
+    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=160),  # 8 bytes more for each of up to 16 disks
     Kind.ACK: _shape("epoch part flags"),
     Kind.MISSING: _json("epoch part"),
     Kind.COMMITTED: _shape("epoch", low=16, high=16),

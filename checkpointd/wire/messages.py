@@ -159,8 +159,6 @@ class Hello:
     static_records: Annotated[bytes, Length(0, STATIC_RECORDS_MAX)]  # the guest's stream up to STATIC_DATA_END
     first_epoch: Positive  # the first epoch that this session will send
     resume: bool  # the secondary has already accepted this session
-    # The primary may fence an unresponsive secondary (--peer-fence-command), so both use ha/fencing/fence_windows.py.
-    fences: bool = False
     generations: _Generations = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
@@ -177,7 +175,6 @@ class Heartbeat:
     progress: int  # increases with every step of the epoch loop
     phase: int  # the state of the epoch loop, for display
     round_trip_us: int = 0  # the shortest round trip measured on this connection; 0: not known yet
-    echoed_ns: int = 0  # HeartbeatAck.echoed_ns of the last one received in this session; 0: none
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,8 +287,6 @@ class HelloAck:
     has_image: bool  # the secondary holds pages, whose digests the primary may request
     epoch_limit_bytes: Positive  # the most memory that one part may take on the secondary
     secondary: HostIdentity
-    peer_timeout_ns: Positive  # the secondary's --peer-timeout
-    fence_ns: Positive  # its --fence-timeout, which applies to both sides
     disks: SyncedDisks | None = None  # None: the guest has none
 
 
@@ -313,7 +308,6 @@ class HeartbeatAck:
     count: int  # as in the heartbeat
     sent_ns: int  # as in the heartbeat
     committed_epoch: int | None  # the replica's epoch; None: there is no replica
-    echoed_ns: int = 0  # when this was sent, by the secondary's clock; the next heartbeats repeat it
     synced_epoch: int = 0  # the last epoch of this session that has changed a disk and is on stable storage; 0: none
     stalled: bool = False  # I/O to the secondary's volumes or journal hangs
     capacities: tuple[int, ...] = ()  # bytes of each volume, in the order of DomainInfo.disks; empty: they are closed
@@ -500,8 +494,8 @@ _HEADER_FIELDS: Final = {
 }
 _FLAG_FIELDS: Final = {Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
 
-_HEARTBEAT: Final = struct.Struct("<QQQIIQ")
-_HEARTBEAT_ACK: Final = struct.Struct("<QQQQQ")
+_HEARTBEAT: Final = struct.Struct("<QQQII")
+_HEARTBEAT_ACK: Final = struct.Struct("<QQQQ")
 _COMMITTED: Final = struct.Struct("<QII")
 _REGIONS_REQUEST: Final = struct.Struct("<QIIQ")
 _NUMBER: Final = struct.Struct("<Q")
@@ -530,10 +524,10 @@ def encode(message: Message, *, session: int, term: int) -> list[bytes]:
 
 def _encode_payload(kind: Kind, message: Message) -> bytes:
     match message:
-        case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us, echoed_ns):
-            return _HEARTBEAT.pack(count, sent_ns, progress, phase, round_trip_us, echoed_ns)
-        case HeartbeatAck(count, sent_ns, _, echoed_ns, synced_epoch, stalled, capacities):
-            fixed = _HEARTBEAT_ACK.pack(count, sent_ns, echoed_ns, synced_epoch, stalled)
+        case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us):
+            return _HEARTBEAT.pack(count, sent_ns, progress, phase, round_trip_us)
+        case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities):
+            fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled)
             return fixed + b"".join(map(_NUMBER.pack, capacities))
         case Committed(_, commit_ns, audited):
             return _COMMITTED.pack(commit_ns, audited, 0)
@@ -557,17 +551,17 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
     kind = header.kind
     match kind:
         case Kind.HEARTBEAT:
-            count, sent_ns, progress, phase, round_trip_us, echoed_ns = _HEARTBEAT.unpack(payload)
-            return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us, echoed_ns)
+            count, sent_ns, progress, phase, round_trip_us = _HEARTBEAT.unpack(payload)
+            return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us)
         case Kind.HEARTBEAT_ACK:
-            count, sent_ns, echoed_ns, synced_epoch, stalled = _HEARTBEAT_ACK.unpack_from(payload)
+            count, sent_ns, synced_epoch, stalled = _HEARTBEAT_ACK.unpack_from(payload)
             if len(payload) % _NUMBER.size or stalled > 1:
                 raise FrameError("payload", "has a partial capacity, or an unknown storage state")
             if header.epoch and not header.flags:
                 raise FrameError("epoch", "is not 0, but the flag is clear")
             sizes = tuple(size for (size,) in _NUMBER.iter_unpack(payload[_HEARTBEAT_ACK.size :]))
             committed = header.epoch if header.flags else None
-            return HeartbeatAck(count, sent_ns, committed, echoed_ns, synced_epoch, bool(stalled), sizes)
+            return HeartbeatAck(count, sent_ns, committed, synced_epoch, bool(stalled), sizes)
         case Kind.COMMITTED:
             commit_ns, audited, reserved = _COMMITTED.unpack(payload)
             if reserved:

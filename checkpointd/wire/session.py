@@ -58,10 +58,6 @@ class ControlSession:
         self._connected = False  # the handshake is complete, and the connection was not lost or abandoned
         self._accepted = False  # HELLO has `resume` set from now on
         self._refused = False  # nothing is sent until the next session
-        self._echoed_ns = 0  # from the session's last HeartbeatAck; heartbeats repeat it
-        self._hello_sent_at: int | None = None  # when the first HELLO was sent that is not answered on this connection
-        # When the last answered HELLO or heartbeat was sent, and when its reply arrived; the link's thread clears it.
-        self.contact: tuple[int, int] | None = None
         self.dropped = 0  # messages of another session or term
         self.rtt_ns: int | None = None  # of the last answered heartbeat; the link's thread clears it
         self._replies = 0  # heartbeats answered on this connection
@@ -89,14 +85,11 @@ class ControlSession:
         self._hello_at = self._heartbeat_at = self._received_at = now
         self._count = 0
         self._accepted = hello.resume
-        if not hello.resume:
-            self._echoed_ns = 0
         self._refused = False
 
     def connect(self, now: int) -> None:
         """Record a new connection. Messages on an earlier one may be lost, so HELLO is due again."""
         self._connected = True
-        self._hello_sent_at = None
         self._replies = 0
         self._received_at = now
         if self._hello is not None and not self._refused:
@@ -127,15 +120,12 @@ class ControlSession:
             return replace(self._hello, resume=self._accepted)
         if now >= self._heartbeat_at:
             round_trip_us = min(self.round_trip_ns // 1000, U32_MAX)
-            return Heartbeat(
-                self._count + 1, now, progress.epoch, progress.count, progress.phase, round_trip_us, self._echoed_ns
-            )
+            return Heartbeat(self._count + 1, now, progress.epoch, progress.count, progress.phase, round_trip_us)
         return None
 
     def sent(self, message: Hello | Heartbeat, now: int) -> None:
         if isinstance(message, Hello):
             self._hello_at = now + HELLO_RETRY_NS
-            self._hello_sent_at = now if self._hello_sent_at is None else self._hello_sent_at
         else:
             self._count = message.count
             self._heartbeat_at += self._heartbeat_ns
@@ -179,14 +169,10 @@ class ControlSession:
         match message:
             case HelloAck():
                 self._accepted, self._hello_at = True, None
-                if self._hello_sent_at is not None:
-                    self.contact, self._hello_sent_at = (self._hello_sent_at, now), None
             case Refused():
                 self._refused, self._hello_at = True, None
             case HeartbeatAck():
                 self.rtt_ns = max(0, now - message.sent_ns)
                 self._shortest_ns = min(self.rtt_ns, self._shortest_ns) if self._replies else self.rtt_ns
                 self._replies += 1
-                self._echoed_ns = message.echoed_ns
-                self.contact = message.sent_ns, now
         return message

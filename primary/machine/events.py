@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import EndReason
     from checkpointd.primary.machine.exit_status import ExitStatus
-    from checkpointd.primary.machine.peer_fencing import FenceSchedule
     from checkpointd.primary.machine.scheduler import Trigger
     from checkpointd.util.problem import Problem
 
@@ -32,7 +31,7 @@ class Tick(PrimaryEvent):
     last_contact_ns: int = 0  # when the secondary's last message arrived; 0: never
     sent: int = 0  # bytes that the secondary has confirmed since the engine started
     waiting_ns: int = 0  # age of the oldest buffered packet; 0: none is buffered
-    fence_schedule: FenceSchedule | None = None  # None: the secondary cannot be fenced now
+    can_fence: bool = False  # the secondary's host may be fenced, and reconnecting to it has failed
     round_trip_ns: int = 0  # of the control link
 
 

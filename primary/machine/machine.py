@@ -124,7 +124,7 @@ class PrimaryMachine:
         self._in_flight = InFlightParts(policy.arenas)
         self._delay_limit = OutputDelayLimit()
         self._network_disk = NetworkDiskDetector()
-        self._fence_timer = PeerFenceTimer(now)
+        self._fence_timer = PeerFenceTimer(policy.fence_delay_ns, now)
         self._invalidation: PendingInvalidation | None = None
         self._shutdown: PendingShutdown | None = None
         self._resize = False  # a StopRequested has asked for it
@@ -281,8 +281,8 @@ class PrimaryMachine:
         self._check_progress(event.sent)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
             self._check_output_delay(event.waiting_ns)
-        fence_due = self._fence_timer.is_due(self._now, event.last_contact_ns, event.fence_schedule)
-        if fence_due and self.awaits_peer and event.waiting_ns:  # fence only if a client is waiting
+        must_fence = event.can_fence and self.awaits_peer and event.waiting_ns  # only if a client is waiting
+        if must_fence and self._fence_timer.start_attempt(self._now, event.last_contact_ns):
             self._emit(e.FenceSecondary())
         blocked = self.state is PrimaryState.CONNECTING and self.output.buffering
         check_due = self._now - self._exit_check_ns > self.policy.exit_check_interval_ns

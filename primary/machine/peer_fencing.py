@@ -1,46 +1,29 @@
-"""Decides when to fence an unreachable secondary (--peer-fence-command), so that output can be unblocked. Pure."""
+"""Decides when to fence an unreachable secondary, so that output can be unblocked. Pure."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from checkpointd.ha.fencing.fence_windows import FenceWindows
-    from checkpointd.wire.contact import LastContact
-
-# ns; a loop that has not run for this long was stalled: the process was stopped, or the host was asleep or overloaded.
-# While the secondary is unreachable, the slowest regular step is CheckPeerExit, which takes 1 s.
+# ns; a loop that has not run for this long was stalled: the process was stopped, or the host was overloaded. While the
+# secondary is unreachable, the slowest regular step is CheckPeerExit, which takes 1 s.
 STALL_NS: Final = 1_500_000_000
 
 # ns; minimum time between two attempts, because a power switch accepts few sessions. The secondary uses the same value.
 RETRY_NS: Final = 1_000_000_000
 
 
-@dataclass(frozen=True, slots=True)
-class FenceSchedule:
-    """The windows in which each of two disconnected hosts may fence the other."""
-
-    contact: LastContact
-    windows: FenceWindows
-    uptime_ns: int  # the current time on the clock of `contact`, which also counts system sleep
-
-
 class PeerFenceTimer:
-    """Decides when to fence the secondary.
-
-    The secondary must be unreachable for the length of its whole fencing window. Until then it may still fence this
-    host, or reconnect.
+    """Delays the primary's fence, like Pacemaker's pcmk_delay_base, so that the secondary wins if only the link fails.
 
     Time in which this engine was stalled never counts against the secondary: after a stall the wait restarts.
-    secondary/machine/failure_detector.py applies the same rule to the primary.
+    secondary/machine/failure_detector.py applies the same rule to the primary. The monotonic clock omits system sleep.
     """
 
-    def __init__(self, now_ns: int) -> None:
+    def __init__(self, delay_ns: int, now_ns: int) -> None:
+        self._delay_ns = delay_ns
         self._loop_ran_ns = now_ns
         self._listening_ns = now_ns  # since when the loop has run without a stall
         self._tried_ns = now_ns - RETRY_NS  # time of the last attempt
-        self._slept_ns: int | None = None  # total system sleep since boot; None: not known yet
 
     def loop_ran(self, now_ns: int) -> None:
         """Call this for every event."""
@@ -48,19 +31,9 @@ class PeerFenceTimer:
             self._listening_ns = now_ns
         self._loop_ran_ns = now_ns
 
-    def is_due(self, now_ns: int, last_contact_ns: int, schedule: FenceSchedule | None) -> bool:
-        """Return whether to fence now. Call this at each tick. `schedule`: None if fencing is impossible."""
-        if schedule is None:
+    def start_attempt(self, now_ns: int, last_contact_ns: int) -> bool:
+        """Return whether to fence now, and if so, record the attempt."""
+        if now_ns - max(last_contact_ns, self._listening_ns) < self._delay_ns or now_ns - self._tried_ns < RETRY_NS:
             return False
-        slept_ns = schedule.uptime_ns - now_ns
-        if self._slept_ns is not None and slept_ns - self._slept_ns > STALL_NS:
-            self._listening_ns = now_ns
-        self._slept_ns = slept_ns
-        due = (
-            now_ns - max(last_contact_ns, self._listening_ns) >= schedule.windows.first_window_ns
-            and now_ns - self._tried_ns >= RETRY_NS
-            and schedule.windows.primary_may_fence(schedule.contact, schedule.uptime_ns)
-        )
-        if due:
-            self._tried_ns = now_ns
-        return due
+        self._tried_ns = now_ns
+        return True

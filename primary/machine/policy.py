@@ -35,6 +35,7 @@ class PrimaryPolicy:
     max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
+    fence_delay_ns: int = 0  # --fence-delay
     invalidate_timeout_ns: int = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
     retry_interval_ns: int = 500_000_000  # for unanswered requests, which a broken connection may have lost
     exit_check_interval_ns: int = 5_000_000_000  # between two CheckPeerExit, each of which may block the loop for 1 s
@@ -67,6 +68,7 @@ def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) ->
         max_precopy_iterations=options.max_precopy_iterations,
         disks=domain.disks is not None,
         buffers_output=domain.output.table is not None,
+        fence_delay_ns=options.fence_delay,
     )
 
 

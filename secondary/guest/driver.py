@@ -298,12 +298,9 @@ class GuestDriver:
     def _on_heartbeat(self, heartbeat: messages.Heartbeat) -> None:
         self._liveness.on_heartbeat(heartbeat, f"{self.label} at {self._reporter.address}")
         if self.state not in (SecondaryState.PROMOTING, *PROMOTED):
-            now_ns, disks = self._clock(), self._worker.disks
-            self._liveness.on_reply(now_ns)
+            disks = self._worker.disks
             storage = (disks.synced_epoch, disks.stall is not None, disks.capacities)
-            self._send(
-                messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, now_ns, *storage)
-            )
+            self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *storage))
 
     def _send_regions(self, request: messages.RegionsRequest) -> None:
         hello = self._hello
@@ -499,7 +496,7 @@ class GuestDriver:
             self._digests.cancel()
             self._digests = None
         self._receiver.start_session(hello)
-        self._liveness.start_session(hello.info.host, fences=hello.fences)
+        self._liveness.start_session(hello.info.host)
         self._replica_jobs.submit(
             lambda: self._worker.start_session(hello, peer.address) or ev.SessionOpened(session), self.handle
         )
@@ -508,7 +505,6 @@ class GuestDriver:
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
         hello, context = self._connections.accept(step.session), self._context
         has_image = self._receiver.has_pages or context.image_exists(self.uuid)
-        self._liveness.on_reply(self._clock())
         self._send(
             messages.HelloAck(
                 step.session,
@@ -518,8 +514,6 @@ class GuestDriver:
                 has_image,
                 context.budget.limit,
                 context.identity,
-                context.timeouts.peer_ns,
-                context.timeouts.fence_ns,
                 self._worker.disks.synced_disks,
             )
         )
@@ -540,15 +534,7 @@ class GuestDriver:
         def fence() -> ev.FenceDone:
             if problem := self._volume_monitor.before_fence():  # the old guest would be stopped in vain
                 return ev.FenceDone(attempt, FenceResult(False, str(problem)), self._clock())
-            return self._fencer.fence(
-                attempt,
-                term,
-                epoch,
-                since_ns,
-                override_only=override_only,
-                returned=returned,
-                in_window=liveness.may_fence,
-            )
+            return self._fencer.fence(attempt, term, epoch, since_ns, override_only=override_only, returned=returned)
 
         self._fencer_jobs.submit(fence, self._on_fence_done)
 

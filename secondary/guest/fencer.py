@@ -145,14 +145,12 @@ class Fencer:
         *,
         override_only: bool = False,
         returned: Callable[[], bool] = lambda: False,
-        in_window: Callable[[], bool] = lambda: True,
     ) -> ev.FenceDone:
         """Stop the old guest, so that `epoch` can be promoted in `term`. The failover record is written first. It
         remains after a failure, because the fence may still have stopped the guest.
 
         An operator's override after `since_ns` replaces the fence. With `override_only`, the fence itself is never run.
-        Once the record is written, nothing is done if the primary has `returned()`, or unless this host is
-        `in_window()` (ha/fencing/fence_windows.py).
+        Once the record is written, nothing is done if the primary has `returned()`.
         """
         failpoints.point("secondary.before-fence")
         result = FenceResult(False, str(self._no_fence))
@@ -174,9 +172,6 @@ class Fencer:
                 return ev.FenceDone(attempt, result, self._clock(), cancelled=True)
             if forced:
                 result = FenceResult(True, self._override_proof)
-            elif self._fence is not None and not in_window():
-                text = f"fencing of {self._address} is deferred to this host's next fencing window"
-                return ev.FenceDone(attempt, FenceResult(False, text), self._clock(), deferred=True)
             elif self._fence is not None:
                 result = self._fence.fence(self._fence_timeout)
         failpoints.point("secondary.after-fence")

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.secondary.machine.failure_detector import FailureDetector
-from checkpointd.secondary.machine.peer_state import EngineStatus
 from checkpointd.util.domain_info import is_on
-from checkpointd.wire.contact import LastContact
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,7 +29,7 @@ class PeerTimeouts:
 
 
 class PeerLiveness:
-    """Records when the primary last sent a message, and computes this host's fencing windows from that."""
+    """Records when the primary and its neighbours last sent a message."""
 
     def __init__(
         self,
@@ -47,13 +44,11 @@ class PeerLiveness:
         self._clock = clock
         self._find_neighbours = neighbours
         self._host: HostIdentity | None = None  # of the session's guest
-        self._contact: LastContact | None = None  # None: the session's engine cannot fence this host
 
-    def start_session(self, host: HostIdentity, *, fences: bool) -> None:
-        """Track a new primary whose guest runs on `host`. `fences`: that primary can fence this host."""
+    def start_session(self, host: HostIdentity) -> None:
+        """Track a new primary whose guest runs on `host`."""
         timeouts, now_ns = self._timeouts, self._clock()
         self._host = host
-        self._contact = LastContact(now_ns, now_ns) if fences else None
         self.detector = FailureDetector(timeouts.peer_ns, timeouts.stuck_ns, timeouts.tick_ns, now_ns)
 
     def on_message(self) -> None:
@@ -75,22 +70,11 @@ class PeerLiveness:
                 detector.timeout_ns / 1e9,
             )
         detector.on_progress(heartbeat.progress, heartbeat.phase, self._clock())
-        if self._contact is not None and heartbeat.echoed_ns:
-            self._contact = replace(self._contact, earliest_ns=min(heartbeat.echoed_ns, self._contact.latest_ns))
-
-    def on_reply(self, now_ns: int) -> None:
-        """Record a HELLO_ACK or HEARTBEAT_ACK, which may be the last one that the primary receives."""
-        if self._contact is not None:
-            self._contact = replace(self._contact, latest_ns=now_ns)
 
     @property
     def ignored(self) -> bool:
         """Whether the engine's messages no longer prove that its host is up."""
         return self._machine.peer.host_reported_lost
-
-    @property
-    def has_replica(self) -> bool:
-        return self._machine.committed is not None
 
     @property
     def message_age_ns(self) -> int | None:
@@ -105,17 +89,6 @@ class PeerLiveness:
     def is_on(self, scope: HostIdentity) -> bool:
         """Return whether the session's guest runs in this machine or process."""
         return self._host is not None and is_on(self._host, scope)
-
-    def may_fence(self) -> bool:
-        """Return False during the fencing window of an engine on the primary's host. Thread-safe."""
-        known = self.windows()
-        if known is None:  # a neighbour's engine may still fence this host
-            others = [each.windows() for each in self._neighbours() if each.has_replica]
-            known = max(filter(None, others), key=lambda each: each[0].latest_ns, default=None)
-        if known is None:
-            return True
-        contact, windows = known
-        return windows.secondary_may_fence(contact, self._clock())
 
     def neighbours_ns(self) -> int | None:
         """Return when a neighbour's engine last sent a message; None: all have timed out."""
@@ -135,10 +108,3 @@ class PeerLiveness:
 
     def _detectors(self) -> list[FailureDetector]:
         return [each.detector for each in self._neighbours() if each.detector and not each.ignored]
-
-    def windows(self) -> tuple[LastContact, FenceWindows] | None:
-        """Return the last contact and the fencing windows; None: the engine has no fence command, or is dead."""
-        detector, contact = self.detector, self._contact
-        if detector is None or contact is None or self._machine.peer.engine is EngineStatus.REPORTED_LOST:
-            return None
-        return contact, FenceWindows(detector.min_timeout_ns, self._timeouts.fence_ns)

@@ -191,7 +191,6 @@ class FenceDone(SecondaryEvent):
     result: FenceResult
     now_ns: int
     cancelled: bool = False  # nothing was done, because the primary became reachable again
-    deferred: bool = False  # nothing was done, because this is the primary's fencing window
     no_override: bool = False  # nothing was done, because no operator has run `failover --force`
 
 

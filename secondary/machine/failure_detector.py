@@ -27,7 +27,7 @@ class FailureDetector:
     def __init__(self, timeout_ns: int, stuck_ns: int, tick_ns: int, now_ns: int) -> None:
         """The peer is unreachable after `timeout_ns` without a message, and stuck after `stuck_ns` without progress."""
         self.timeout_ns = timeout_ns
-        self.min_timeout_ns = timeout_ns  # independent of the heartbeat interval; grows with the round-trip time
+        self._min_timeout_ns = timeout_ns  # independent of the heartbeat interval; grows with the round-trip time
         self.last_message_ns = now_ns
         self.stalls = 0  # of this process
         self._stuck_ns = stuck_ns
@@ -50,15 +50,15 @@ class FailureDetector:
         if self._heartbeat is not None and count > self._heartbeat[0]:
             self._intervals.append((sent_ns - self._heartbeat[1]) // (count - self._heartbeat[0]))
             median = sorted(self._intervals)[len(self._intervals) // 2]  # a late heartbeat makes the next seem early
-            self.timeout_ns = max(self.min_timeout_ns, HEARTBEATS_MISSED * median)
+            self.timeout_ns = max(self._min_timeout_ns, HEARTBEATS_MISSED * median)
         self._heartbeat = (count, sent_ns)
 
     def extend_for_round_trip(self, round_trip_ns: int) -> bool:
         """Extend the timeout for a distant peer. Return whether that was necessary."""
         needed_ns = ROUND_TRIPS_LOST * round_trip_ns
-        if needed_ns <= self.min_timeout_ns:
+        if needed_ns <= self._min_timeout_ns:
             return False
-        self.min_timeout_ns = needed_ns
+        self._min_timeout_ns = needed_ns
         self.timeout_ns = max(self.timeout_ns, needed_ns)
         return True
 

@@ -693,10 +693,8 @@ class SecondaryMachine(MachineState):
             failover.late_fence_until_ns = event.now_ns + self._fence_timeout_ns
         if event.no_override and failover.override_reason:
             problem = failover.override_reason
-        elif event.deferred and failover.last_failure:
-            problem = failover.last_failure  # more useful than the fencing window, which changes every few seconds
         else:
-            problem = problems.not_fenced(event.result.detail, deferred=event.deferred)
+            problem = problems.not_fenced(event.result.detail)
         self._fail(problem, event.now_ns)
 
     def _fail(self, problem: Problem, now_ns: int) -> None:

@@ -149,10 +149,8 @@ def fenced_after_end(reason: Problem | None, proof: str) -> Problem:
     )
 
 
-def not_fenced(error: str, *, deferred: bool) -> Problem:
+def not_fenced(error: str) -> Problem:
     text = f"The primary is not fenced: {sentence(error)} The guest is not started here."
-    if deferred:
-        return Problem("fence-deferred", text, "Fencing is retried automatically.")
     return Problem("fence-failed", text, "Fencing is retried. If it keeps failing, see `checkpointd runbook failed`.")
 
 

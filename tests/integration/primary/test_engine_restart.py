@@ -157,7 +157,7 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
     service._memory.take = held  # type: ignore[method-assign]  # keeps the loop busy
     assert busy.wait(LIMIT)
     me = secondary.service._context.identity
-    welcome = messages.HelloAck(service._peer.session.number, 1, 1, 1, False, 1 << 30, me, 1, 1)
+    welcome = messages.HelloAck(service._peer.session.number, 1, 1, 1, False, 1 << 30, me)
     for word in (messages.ResyncRequest("audit"), welcome, messages.ResyncRequest("audit")):
         service._deliver(word)
     go.set()

@@ -49,7 +49,7 @@ class PartitionedPair(Deployment):
 
     def engine_arguments(self, guest: Guest, process: GuestProcess) -> list[str]:
         fence = ("--on-peer-loss", "continue", "--peer-fence-command", str(self.switch.command))
-        return [*super().engine_arguments(guest, process), *fence]
+        return [*super().engine_arguments(guest, process), *fence, "--fence-delay", f"{SECONDARY_WINDOW:g}s"]
 
     def secondary_arguments(self, machine: Machine) -> list[str]:
         arguments = super().secondary_arguments(machine)

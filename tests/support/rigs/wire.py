@@ -97,7 +97,7 @@ class Secondary:
         self.order.append("control")
         mark = {"session": header.session, "term": header.term}
         if isinstance(message, Hello):
-            welcome = HelloAck(header.session, header.term, 0, None, False, 1 << 30, HOST, 1, 1)
+            welcome = HelloAck(header.session, header.term, 0, None, False, 1 << 30, HOST)
             self.server.send(peer, welcome, **mark)
         elif isinstance(message, Heartbeat):
             self.server.send(peer, HeartbeatAck(message.count, message.sent_ns, None), **mark)

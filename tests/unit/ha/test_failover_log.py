@@ -103,17 +103,6 @@ def test_fence_peer_reachable_again_is_cancelled(failovers: FailoverLog, confirm
     assert fence.seen == []
 
 
-def test_fence_outside_window_is_deferred_unless_forced(failovers: FailoverLog) -> None:
-    """The hosts alternate. A secondary need not wait once an operator has confirmed that the old host is off."""
-    fence = RecordingFence(failovers, fenced=True)
-    secondary = started_fencer(failovers, fence)
-    done = secondary.fence(1, 2, 8, 0, in_window=lambda: failovers.load(UUID) is None)
-    assert (done.result.fenced, done.deferred) == (False, True)
-    assert fence.seen == []
-    secondary.forced_ns = 1000
-    assert secondary.fence(2, 2, 8, 0, in_window=lambda: False).result.fenced
-
-
 def test_operator_confirmation_replaces_fence_until_peer_responds(failovers: FailoverLog) -> None:
     fence = RecordingFence(failovers, fenced=False)
     secondary = started_fencer(failovers, fence)

@@ -15,34 +15,32 @@ from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import events as e
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.wire.contact import LastContact, uptime_ns
 from checkpointd.wire.messages import HelloAck
 from tests.support.processes import until
 
 MS = 1_000_000
 S = 1000 * MS
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 9, 9, "xen", HostIdentity("a0", 0, 0))
-HELLO_ACK = HelloAck(1, 1, 0, 1, True, 1, HostIdentity("b0/4026532000", 7, 7), peer_timeout_ns=1 * S, fence_ns=30 * S)
+HELLO_ACK = HelloAck(1, 1, 0, 1, True, 1, HostIdentity("b0/4026532000", 7, 7))
 PRINT_TARGET = 'echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_BOOT_ID ($CHECKPOINTD_FENCE_DOMID)"'
 WORKS = ("/bin/sh", "-c", PRINT_TARGET)
 FAILS = ("/bin/sh", "-c", f"{PRINT_TARGET}; exit 1")
 
 
 class Site:
-    """A control link whose last contact was so long ago that the primary's fencing window is open."""
+    """A control link that was lost half a minute ago."""
 
     def __init__(self, *command: str) -> None:
-        ago = uptime_ns() - (1 + 30 + 2) * S
         self.link = SimpleNamespace(
             last_received_ns=time.monotonic_ns() - 33 * S,
             lost_ns=time.monotonic_ns() - 30 * S,
-            contact=LastContact(ago, ago),
-            round_trip_ns=0,
             peer_address="192.0.2.2",
         )
         self.peer = SimpleNamespace(hello_ack=HELLO_ACK)
         self.results: SimpleQueue[e.PrimaryEvent] = SimpleQueue()
-        options = PrimaryOptions(domid=4, on_peer_loss="continue", peer_fence_command=command or None)
+        options = PrimaryOptions(
+            domid=4, fence_timeout=60 * S, on_peer_loss="continue", peer_fence_command=command or None
+        )
         self.fence = SecondaryFencer(options, INFO, 3, cast("Any", self.peer), cast("Any", self.link), self.results.put)
 
 
@@ -79,7 +77,6 @@ def test_fence_peer_responds_before_start_is_cancelled(monkeypatch: pytest.Monke
 
 
 def test_fence_peer_responds_during_command_is_cancelled(tmp_path: Path) -> None:
-    """If the link broke again, the secondary's window would be open too, and both hosts would be fenced."""
     begun = tmp_path / "begun"
     site = Site("/bin/sh", "-c", f"echo > {begun}; sleep 20; exit 0")
     site.fence.start()
@@ -88,27 +85,25 @@ def test_fence_peer_responds_during_command_is_cancelled(tmp_path: Path) -> None
     assert site.results.get(timeout=10) == e.FenceFailed()
 
 
-def test_schedule_is_none_until_reconnecting_has_failed() -> None:
+def test_can_fence_is_false_until_reconnecting_has_failed() -> None:
     """A running secondary replies on the next connection."""
     site = Site(*WORKS)
-    assert site.fence.schedule() is not None
-    site.link.lost_ns = time.monotonic_ns()
-    assert site.fence.schedule() is None
+    assert site.fence.can_fence()
+    site.link.lost_ns = time.monotonic_ns() + 3600 * S
+    assert not site.fence.can_fence()
     site.link.lost_ns = None
-    assert site.fence.schedule() is None
+    assert not site.fence.can_fence()
 
 
-def test_schedule_without_command_is_none() -> None:
-    assert Site().fence.schedule() is None
+def test_can_fence_without_command_is_false() -> None:
+    assert not Site().fence.can_fence()
 
 
-def test_schedule_with_long_round_trip_extends_timeout() -> None:
-    """A distant secondary waits for three round trips, and both hosts must compute the same windows."""
+def test_can_fence_before_first_session_is_false() -> None:
+    """The host may have booted during a partition, after the secondary had fenced it."""
     site = Site(*WORKS)
-    site.link.round_trip_ns = 700 * MS
-    schedule = site.fence.schedule()
-    assert schedule is not None
-    assert schedule.windows.peer_timeout_ns == 2100 * MS
+    site.peer.hello_ack = None
+    assert not site.fence.can_fence()
 
 
 def test_check_command_reports_missing_executable() -> None:

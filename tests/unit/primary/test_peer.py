@@ -18,15 +18,7 @@ NOTHING: Any = None
 
 def new_peer(synced: Callable[[int], None] = NOTHING) -> SecondaryPeer:
     return SecondaryPeer(
-        NOTHING,
-        1,
-        0,
-        watch=NOTHING,
-        introduce=lambda session: None,
-        stats=NOTHING,
-        synced=synced,
-        on_checksums=NOTHING,
-        fences=False,
+        NOTHING, 1, 0, watch=NOTHING, introduce=lambda session: None, stats=NOTHING, synced=synced, on_checksums=NOTHING
     )
 
 

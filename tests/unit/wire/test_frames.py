@@ -162,7 +162,7 @@ def test_unpack_garbage_raises_frame_error(data: bytes) -> None:
 
 @given(st.integers(0, HEADER_BYTES - 1), st.integers(1, 255), st.sampled_from(list(Kind)))
 def test_unpack_changed_byte_yields_other_header_or_frame_error(at: int, change: int, kind: Kind) -> None:
-    lengths = {Kind.HELLO: 2, Kind.HEARTBEAT: 40, Kind.AUDIT: 24, Kind.DIGESTS: 24}
+    lengths = {Kind.HELLO: 2, Kind.HEARTBEAT: 32, Kind.AUDIT: 24, Kind.DIGESTS: 24}
     for length in (lengths.get(kind, 16), 0):
         try:
             good = pack(Header(kind, 1, 1, length=length))

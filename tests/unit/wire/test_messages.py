@@ -67,7 +67,7 @@ INFO = DomainInfo(
     config={"mac": "00:16:3e:00:00:01", "port": 7000, "auto": True},
 )
 HELLO = Hello(SESSION, TERM, INFO, 100_000_000, bytes(range(32)), b"static" * 50, first_epoch=1, resume=False)
-HELLO_ACK = HelloAck(SESSION, TERM, 7, None, True, 1 << 30, HOST, 10**9, 5 * 10**9)
+HELLO_ACK = HelloAck(SESSION, TERM, 7, None, True, 1 << 30, HOST)
 
 CHECK_REPLY = CheckReply(
     "0.1.0",
@@ -108,7 +108,7 @@ def pairs(numbers: list[int]) -> tuple[tuple[int, int], ...]:
 
 
 messages = st.one_of(
-    st.builds(Heartbeat, u64, u64, u64, u64, u32, u32, u64),
+    st.builds(Heartbeat, u64, u64, u64, u64, u32, u32),
     st.builds(Query, u64, u32),
     st.builds(Invalidate, text),
     st.builds(End, st.sampled_from(EndReason), st.booleans()),
@@ -121,8 +121,6 @@ messages = st.one_of(
         st.booleans(),
         st.integers(1, 2**63 - 1),
         st.builds(HostIdentity, text, st.integers(1, 2**31 - 1), i63, text),
-        st.integers(1, 2**63 - 1),
-        st.integers(1, 2**63 - 1),
         st.none()
         | st.builds(
             SyncedDisks,
@@ -133,7 +131,7 @@ messages = st.one_of(
         ),
     ),
     st.builds(Refused, st.just(SESSION), st.just(TERM), st.sampled_from(["term", "memory"]), text),
-    st.builds(HeartbeatAck, u64, u64, st.none() | u64, u64, u64),
+    st.builds(HeartbeatAck, u64, u64, st.none() | u64, u64),
     st.builds(Ack, u64, u32, st.booleans()),
     st.builds(Missing, u64, u32, st.lists(st.integers(0, 2**29), max_size=20, unique=True).map(pairs)),
     st.builds(Committed, u64, u64, u32),
@@ -232,12 +230,10 @@ def test_strategy_covers_every_message_class() -> None:
 
 
 def test_binary_payloads_match_specification() -> None:
-    _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5, 6), session=1, term=0)
-    assert beat.hex() == "01000000000000000200000000000000030000000000000004000000050000000600000000000000"
-    _, echo = encode(HeartbeatAck(1, 2, None, 3, 4, True, (5,)), session=1, term=0)
-    assert (
-        echo.hex() == "010000000000000002000000000000000300000000000000040000000000000001000000000000000500000000000000"
-    )
+    _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5), session=1, term=0)
+    assert beat.hex() == "0100000000000000020000000000000003000000000000000400000005000000"
+    _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,)), session=1, term=0)
+    assert echo.hex() == "01000000000000000200000000000000040000000000000001000000000000000500000000000000"
     _, committed = encode(Committed(9, 5, 6), session=1, term=0)
     assert committed.hex() == "05000000000000000600000000000000"
 
@@ -399,9 +395,9 @@ def test_decode_invalid_reserved_enum_or_flag_names_field() -> None:
     assert fault(Kind.COMMITTED, bytes(12) + b"\x01\0\0\0") == "reserved"
     assert fault(Kind.END, b'{"reason":"boredom"}') == "END.reason"
     assert fault(Kind.REFUSED, b'{"code":"NO WAY","text":""}') == "REFUSED.code"
-    echo = Header(Kind.HEARTBEAT_ACK, 1, 1, epoch=5, length=40)
+    echo = Header(Kind.HEARTBEAT_ACK, 1, 1, epoch=5, length=32)
     with pytest.raises(FrameError, match="epoch"):
-        decode([pack(echo), bytes(40)], Channel.CONTROL_TO_PRIMARY)
+        decode([pack(echo), bytes(32)], Channel.CONTROL_TO_PRIMARY)
 
 
 def test_decode_oversized_payload_raises_frame_error() -> None:

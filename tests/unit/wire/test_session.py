@@ -16,7 +16,7 @@ BEAT = 100 * MS
 HOST = HostIdentity("boot", 1, 1)
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", 10, 10, "embedded", HOST)
 HELLO = Hello(7, 2, INFO, 1, bytes(32), b"", 1, resume=False)
-HELLO_ACK = HelloAck(7, 2, 0, None, False, 1, HOST, 1, 1)
+HELLO_ACK = HelloAck(7, 2, 0, None, False, 1, HOST)
 IDLE = LoopProgress()
 
 
@@ -188,28 +188,6 @@ def test_heartbeat_ack_yields_round_trip() -> None:
     session = opened()
     receive(session, HeartbeatAck(1, sent_ns=1000, committed_epoch=None), now=5000)
     assert session.rtt_ns == 4000
-
-
-def test_heartbeat_repeats_timestamp_of_last_ack() -> None:
-    """This is how the secondary determines which of its replies have arrived."""
-    session = opened()
-    receive(session, HeartbeatAck(1, 1000, None, echoed_ns=77), now=5000)
-    assert session.contact == (1000, 5000)
-    (beat,) = [sent for sent in send_all(session, BEAT) if isinstance(sent, Heartbeat)]
-    assert beat.echoed_ns == 77
-    session.open(replace(HELLO, resume=True), BEAT)
-    assert [beat.echoed_ns for beat in send_all(session, BEAT) if isinstance(beat, Heartbeat)] == [77]
-    session.open(replace(HELLO, session=8), BEAT)
-    assert [beat.echoed_ns for beat in send_all(session, BEAT) if isinstance(beat, Heartbeat)] == [0]
-
-
-def test_first_contact_counts_from_first_hello() -> None:
-    """The answer may be to any HELLO that was sent. To count from a later one would put the contact too late."""
-    session = opened()
-    send_all(session, 5)
-    assert kinds(send_all(session, HELLO_RETRY_NS + 5)) == ["Hello", "Heartbeat"]
-    receive(session, HELLO_ACK, now=HELLO_RETRY_NS + 9)
-    assert session.contact == (5, HELLO_RETRY_NS + 9)
 
 
 def test_round_trip_is_minimum_of_replies() -> None:

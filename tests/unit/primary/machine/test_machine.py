@@ -6,18 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.machine import FULL_SYNC_TIMEOUT_FACTOR
-from checkpointd.primary.machine.peer_fencing import FenceSchedule
 from checkpointd.primary.machine.scheduler import AddedLatency, OnDemand, Trigger
 from checkpointd.primary.machine.states import FACTS
 from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.contact import LastContact
 from tests.support.rigs.primary_machine import (
     ARENA_PAGES,
     BASE,
@@ -172,17 +169,9 @@ def test_override_applies_before_first_contact() -> None:
     assert kinds(machine.handle(e.PeerFenced(3), 2000 * MS)) == [e.Exit]
 
 
-def schedule(now_ms: int) -> FenceSchedule:
-    """The last contact was at 0. The secondary's timeout is 1 s, and a command may take 5 s."""
-    return FenceSchedule(LastContact(0, 0), FenceWindows(1000 * MS, 5000 * MS), now_ms * MS)
-
-
 def test_unreachable_secondary_is_fenced_before_output_is_released() -> None:
-    machine = protected(continue_on_peer_loss=True)
-    steps = {
-        at: machine.handle(e.Tick(1, waiting_ns=1, fence_schedule=schedule(at)), at * MS)
-        for at in range(100, 9000, 100)
-    }
+    machine = protected(continue_on_peer_loss=True, fence_delay_ns=8000 * MS)
+    steps = {at: machine.handle(e.Tick(1, waiting_ns=1, can_fence=True), at * MS) for at in range(100, 9000, 100)}
     due = [at for at, given in steps.items() if e.FenceSecondary() in given]
     assert due[0] == 8100
     assert not any(isinstance(step, e.UnplugOutput | e.Exit) for given in steps.values() for step in given)
@@ -201,7 +190,7 @@ def test_fence_result_is_ignored_if_secondary_responded_meanwhile() -> None:
     """The response may come from another secondary, which has a replica."""
     machine = protected(continue_on_peer_loss=True)
     for at in range(100, 8200, 100):
-        machine.handle(e.Tick(1, waiting_ns=1, fence_schedule=schedule(at)), at * MS)
+        machine.handle(e.Tick(1, waiting_ns=1, can_fence=True), at * MS)
     assert machine.handle(e.PeerFenced(3, 8100 * MS, "fence-b reports off"), 8200 * MS) == []
     assert machine.output.buffering
 
@@ -211,7 +200,7 @@ def test_no_fencing_without_buffered_packets() -> None:
     machine = protected(continue_on_peer_loss=True)
     assert machine.output.buffering
     for at in range(100, 30_000, 100):
-        assert e.FenceSecondary() not in machine.handle(e.Tick(1, fence_schedule=schedule(at)), at * MS)
+        assert e.FenceSecondary() not in machine.handle(e.Tick(1, can_fence=True), at * MS)
 
 
 def test_engine_after_fencing_starts_unprotected_and_accepts_new_secondary() -> None:

@@ -15,20 +15,16 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from checkpointd.ha.fencing.fence_windows import FenceWindows
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.next_epoch import CapturePhase
-from checkpointd.primary.machine.peer_fencing import FenceSchedule
 from checkpointd.primary.machine.scheduler import Trigger
-from checkpointd.wire.contact import LastContact
 from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
 
 BLOCKS = 4  # of the guest's disk
 RECORDED = 2  # capacity of the write log, in blocks
-# The shortest possible windows, so that they occur within a run.
-WINDOWS = FenceWindows(peer_timeout_ns=100 * MS, fence_ns=100 * MS)
+FENCE_DELAY_NS = 2000 * MS  # short, so that it ends within a run
 
 
 @dataclass
@@ -102,7 +98,13 @@ class Driver(RuleBasedStateMachine):
         self.finished: e.Exit | None = None
         self.synced = False  # the secondary has every page that is not dirty
         self.machine = p.PrimaryMachine(
-            replace(BASE, output_depth=self.depth, continue_on_peer_loss=self.continue_on_loss, disks=self.has_disks),
+            replace(
+                BASE,
+                output_depth=self.depth,
+                continue_on_peer_loss=self.continue_on_loss,
+                disks=self.has_disks,
+                fence_delay_ns=FENCE_DELAY_NS,
+            ),
             1,
             self.now,
         )
@@ -228,7 +230,7 @@ class Driver(RuleBasedStateMachine):
             case e.CheckPeerExit():
                 self.exit_checks += 1
             case e.FenceSecondary():
-                assert self.now - self.last_contact >= WINDOWS.first_window_ns, "the secondary's window is not over"
+                assert self.now - self.last_contact >= FENCE_DELAY_NS, "the delay is not over"
                 self.fencing = True
             case e.SendInvalidate() | e.SendEnd():
                 self.invalidate_sent = True
@@ -281,12 +283,7 @@ class Driver(RuleBasedStateMachine):
         self.now += ms * MS
         if reachable and self.secondary_alive:
             self.last_contact = self.now
-        schedule = (
-            FenceSchedule(LastContact(self.last_contact, self.last_contact), WINDOWS, self.now)
-            if self.continue_on_loss
-            else None
-        )
-        self.feed(e.Tick(self.last_contact, waiting_ns=1, fence_schedule=schedule))
+        self.feed(e.Tick(self.last_contact, waiting_ns=1, can_fence=self.continue_on_loss))
 
     @rule(ms=st.sampled_from([1000, 6000]))
     def output_waits(self, ms: int) -> None:

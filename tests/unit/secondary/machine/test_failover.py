@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.fencing.base import FenceResult, HostProbe
+from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
@@ -158,7 +157,7 @@ def test_epoch_aborted_during_fence_is_not_acked() -> None:
 def test_failed_fence_alarms_once_and_is_retried_while_unreachable() -> None:
     secondary = fencing()
     (alarm,) = feed(secondary, ev.FenceDone(2, NOT_FENCED, 0))
-    assert alarm == ev.Alarm(problems.not_fenced("it does not answer", deferred=False))
+    assert alarm == ev.Alarm(problems.not_fenced("it does not answer"))
     assert state(secondary) is SecondaryState.FAILED
     assert feed(secondary, timeout(RETRY_NS - 1)) == []
     assert feed(secondary, ev.Tick(RETRY_NS, 0)) == []
@@ -427,18 +426,3 @@ def test_late_commit_does_not_hide_stale_replica() -> None:
     (fence,) = of_kind(ev.RequireOverride, feed(secondary, committed(2)))
     assert isinstance(fence, ev.RequireOverride)
     assert fence.ahead_ns > RESTART, "the replica is stale"
-
-
-def test_deferred_fence_does_not_replace_last_failure() -> None:
-    """Fencing windows alternate every few seconds. An alarm for each would hide the real failure."""
-    secondary = fencing()
-    deferred = ev.FenceDone(2, FenceResult(False, "deferred to the next fencing window"), 0, deferred=True)
-    (alarm,) = of_kind(ev.Alarm, feed(secondary, deferred))
-    assert "deferred to the next" in str(alarm)
-    feed(secondary, timeout(RETRY_NS))
-    (alarm,) = of_kind(ev.Alarm, feed(secondary, ev.FenceDone(3, FenceResult(False, "no answer"), RETRY_NS)))
-    assert "no answer" in str(alarm)
-    feed(secondary, timeout(2 * RETRY_NS))
-    assert of_kind(ev.Alarm, feed(secondary, replace(deferred, attempt=4, now_ns=2 * RETRY_NS))) == []
-    assert secondary.state is SecondaryState.FAILED
-    assert "no answer" in str(secondary.reason)
