@@ -12,7 +12,7 @@ from enum import StrEnum
 
 from checkpointd.ha.cluster_record import StoredRecord
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import EndReason
+from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
 
 
@@ -75,6 +75,8 @@ class GuestReport:
     never_ran: bool = False  # the guest has not run here since a failover or switchover made this host the owner
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
     domain: DomainState = DomainState.ABSENT
+    held: bool = False  # PauseGuest, a handover or a refused engine has stopped the domain; an operator has not
+    info: DomainInfo | None = None  # of the domain, on the owner
     end: EndReason | None = None  # why its last domain has ended, if that was since the host booted
     output_blocked: bool = False  # the domain's output may be buffered
     engine: EngineReport | None = None

@@ -16,7 +16,7 @@ from enum import StrEnum
 
 from checkpointd.ha.cluster_record import ClusterRecord, HostId, host_id
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
 
 
@@ -64,6 +64,9 @@ class GuestSpec:
     preferred_standby: HostId | None = None  # `protect --standby`
     # A switchover to this host was requested. The owner clears the field once the switchover has completed or failed.
     move_to: HostId | None = None
+    # Why the guest was STOPPED. The owner keeps it until the next boot, to distinguish `checkpointd start` from a new
+    # end.
+    ended: EndReason | None = None
 
     @property
     def name(self) -> str:

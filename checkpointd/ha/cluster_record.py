@@ -43,6 +43,7 @@ class ClusterRecord:
     owner: HostId
     standby: HostId | None
     cause: Cause
+    previous: HostId | None = None  # after a failover or switchover: the former owner, to which it can be relinquished
 
     def next(self, owner: HostId, standby: HostId | None, cause: Cause) -> ClusterRecord:
         """Return a successor of this record."""

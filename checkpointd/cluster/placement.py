@@ -1,0 +1,84 @@
+"""Which hosts can be a guest's standby, and in which order the owner asks them. Pure.
+
+There is no scheduler: each owner decides for its guests, from the other hosts' reports. The order is only a preference,
+because the standby's own admission is final.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState
+
+if TYPE_CHECKING:
+    from checkpointd.cluster.actions import View
+    from checkpointd.cluster.reports import HostReport
+    from checkpointd.cluster.schema import GuestSpec, Host
+    from checkpointd.ha.cluster_record import HostId
+
+FIRST_COPIES_MAX: Final = 2  # to one host at a time; more would share its link and disks, and all finish later
+PAGE_BYTES: Final = 4096
+NO_REPORT: Final = GuestReport()  # of a guest of which a host has no trace
+
+
+class Placement:
+    """The load of the hosts in one View, including the standbys that their reports do not show yet."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self._copies: Counter[HostId] = Counter()  # full syncs that are running or about to start
+        self._promised: Counter[HostId] = Counter()  # bytes for replicas that do not exist yet
+        for uuid, guest in view.cluster.guests.items():
+            standby = guest.record.standby
+            if standby is None or not self._is_copying(uuid, guest.record.owner):
+                continue
+            replica = self._guest_report(standby, uuid).replica
+            if replica is None:
+                self.reserve(standby, guest.spec)
+            elif replica.state is ReplicaState.SYNCING:
+                self._copies[standby] += 1
+
+    def reserve(self, host: HostId, spec: GuestSpec) -> None:
+        """Count a standby that has been chosen and has no replica yet."""
+        self._copies[host] += 1
+        self._promised[host] += spec.info.max_pages * PAGE_BYTES
+
+    def candidates(self, uuid: str) -> list[Host]:
+        """Return the hosts that can be the guest's standby, best first: the preferred one, those that have its volumes,
+        and then by free memory. A guest that is not in the cluster yet counts as owned by this host.
+        """
+        guest = self._view.cluster.guests.get(uuid)
+        owner, preferred = (guest.record.owner, guest.spec.preferred_standby) if guest else (self._view.host, None)
+        ranked = []
+        for host_id, host in self._view.cluster.hosts.items():
+            report = self._host_report(host_id)
+            if host_id == owner or host.drain or report is None or not report.secondary_ready:
+                continue
+            there = report.guests.get(uuid, NO_REPORT)
+            if there.domain is DomainState.ABSENT:  # a former owner first destroys its stale domain
+                free = report.free_memory - self._promised[host_id]
+                ranked.append(((host_id != preferred, not there.has_volumes, -free, host.name), host))
+        return [host for _, host in sorted(ranked, key=lambda each: each[0])]
+
+    def has_capacity(self, host: HostId, uuid: str) -> bool:
+        """Return whether the guest's full sync to this host may start now. A resync is not limited."""
+        return self._copies[host] < FIRST_COPIES_MAX or self._guest_report(host, uuid).has_volumes
+
+    def _is_copying(self, uuid: str, owner: HostId) -> bool:
+        """A guest whose owner is down must not keep others waiting."""
+        report = self._guest_report(owner, uuid)
+        starting = report.engine is None or report.engine.state in (EngineState.UNRESPONSIVE, EngineState.SYNCING)
+        return report.domain is DomainState.RUNNING and starting
+
+    def _host_report(self, host: HostId) -> HostReport | None:
+        return self._view.local if host == self._view.host else self._view.peers.get(host)
+
+    def _guest_report(self, host: HostId, uuid: str) -> GuestReport:
+        report = self._host_report(host)
+        return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT
+
+
+def candidates(view: View, uuid: str) -> list[Host]:
+    """Return the hosts that can be the guest's standby, best first. See Placement.candidates()."""
+    return Placement(view).candidates(uuid)

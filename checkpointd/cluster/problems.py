@@ -1,0 +1,102 @@
+"""The reasons for which the reconciler cannot run, protect or move a guest."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from checkpointd.ha.cluster_record import ClusterRecord
+
+NO_QUORUM: Final = Problem(
+    "no-quorum",
+    "etcd is unreachable or has no quorum, so the guest's owner and standby cannot change.",
+    "Restore a majority of the etcd members. The agent then continues automatically.",
+)
+NOT_A_MEMBER: Final = Problem(
+    "not-a-member",
+    "This host was removed from the cluster, so it changes no guest's owner or standby.",
+    "Run `checkpointd cluster join` here.",
+)
+PEER_AHEAD: Final = Problem(
+    "peer-ahead",
+    "Another host has a later record of the guest than etcd has returned, so its owner and standby are not changed.",
+    "If this persists, run `checkpointd cluster recover`.",
+)
+AWAITING_FAILOVER: Final = Problem(
+    "awaiting-failover", "The guest does not run on its owner. It is not booted yet, because its standby may resume it."
+)
+SYNC_QUEUED: Final = Problem("sync-queued", "The guest is unprotected until other guests' first copies have completed.")
+PAUSED: Final = Problem(
+    "guest-paused", "The guest was paused by an operator, so it is not protected.", "Run `xl unpause` on its host."
+)
+DRAIN_BLOCKED: Final = Problem(
+    "drain-blocked",
+    "The guest cannot leave its drained host, because no other host is available for it.",
+    "Start or undrain another host.",
+)
+
+
+def etcd_restored(name: str, adopted: ClusterRecord, found: ClusterRecord | None) -> Problem:
+    """`found`: the record in etcd, which is missing or does not follow the one that this host has adopted."""
+    what = "no record" if found is None else f"a different record, of term {found.term},"
+    return Problem(
+        "etcd-restored",
+        f"etcd has {what} for {name}, which has already reached term {adopted.term}. etcd was probably restored from a "
+        "backup. Running guests continue, and no failover is possible.",
+        "Run `checkpointd cluster recover`.",
+    )
+
+
+def forced(name: str) -> Problem:
+    return Problem(
+        "forced",
+        f"An operator has forced {name} to run on this host without etcd. It stays unprotected.",
+        "When etcd is available, run `checkpointd cluster recover`.",
+    )
+
+
+def stale_state(name: str, term: int) -> Problem:
+    return Problem(
+        "stale-state",
+        f"etcd names this host as the owner of {name} in term {term}, but the ownership record here is older, restored "
+        "or missing. The disks may be stale, so the guest is neither started nor protected.",
+        f"Run `checkpointd failover {shlex.quote(name)} --force` on the host that has the current disks.",
+    )
+
+
+def no_standby(refusal: Problem | None) -> Problem:
+    """`refusal`: why the last attempt has failed; None: no host could be asked."""
+    if refusal is None:
+        return Problem("no-standby", "The guest is unprotected, because no other host is up and undrained.")
+    return Problem("no-standby", f"The guest is unprotected. {refusal.message}", refusal.hint)
+
+
+def standby_refused(host: str, refusal: Problem) -> Problem:
+    return Problem(refusal.code, f"{host} cannot be the standby. {refusal.message}", refusal.hint)
+
+
+def standby_lost(host: str) -> Problem:
+    return Problem("standby-lost", f"The secondary on {host} is unreachable, or does not accept the guest.")
+
+
+def engine_failed(host: str) -> Problem:
+    return Problem(
+        "engine-failed", f"The primary has exited while it replicated to {host}.", "See its log on the guest's host."
+    )
+
+
+def switchover_failed(cause: Problem) -> Problem:
+    return Problem("switchover-failed", f"The switchover has failed, and the guest stays. {cause.message}", cause.hint)
+
+
+def target_unavailable(host: str) -> Problem:
+    return Problem("target-unavailable", f"{host} is down, drained or not in the cluster.")
+
+
+NOT_RUNNING: Final = Problem("not-running", "The guest is not running.")
+NOT_TAKEN_OVER: Final = Problem(
+    "not-taken-over", "The standby has not started the guest.", "See the log of its secondary."
+)

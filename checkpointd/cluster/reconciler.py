@@ -1,0 +1,707 @@
+"""The agent's decisions: from a View to the next action for each guest. Pure: no I/O and no clock.
+
+Each step starts again from the guest's spec, its record and the hosts' reports, and returns the first action that is
+missing. Only timers and back-offs are kept in memory, and safety depends on none of them (docs/design/cluster.md):
+
+1. The owner unblocks output, resumes a domain or boots only in a term without a standby, which it has *adopted*.
+2. The standby swaps only with a stored claim, and only from the record that it has adopted.
+3. A host adopts a record that makes it the owner only if its own stored state accounts for that record.
+4. A former owner destroys its domain only when the new owner can no longer relinquish the guest.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.cluster import actions as a
+from checkpointd.cluster import problems
+from checkpointd.cluster.placement import NO_REPORT, Placement
+from checkpointd.cluster.reports import DomainState, EngineState, ReplicaState
+from checkpointd.cluster.schema import Desired, Drain
+from checkpointd.ha.cluster_record import Cause
+from checkpointd.util.domain_info import EndReason
+
+if TYPE_CHECKING:
+    from collections.abc import Set as AbstractSet
+
+    from checkpointd.cluster.reports import GuestReport
+    from checkpointd.cluster.schema import Guest, GuestSpec, Host
+    from checkpointd.ha.cluster_record import ClusterRecord, HostId, StoredRecord
+    from checkpointd.util.domain_info import DomainInfo
+    from checkpointd.util.problem import Problem
+
+SECOND: Final = 1_000_000_000  # ns, as are all times here
+# For another host's agent to reply, or to do its part. That includes several polls, and an election in etcd.
+PEER_GRACE: Final = 10 * SECOND
+# For a standby that reports a replica to fail over. It normally takes seconds, but may have to sync its disks.
+FAILOVER_LIMIT: Final = 300 * SECOND
+# For a hung engine while clients wait for blocked output. An overloaded host delays `status` for a few seconds.
+HUNG_LIMIT: Final = 10 * SECOND
+# For a process to start or exit on an overloaded host. An engine takes up to 30 s to send a guest's last writes.
+PROCESS_LIMIT: Final = 60 * SECOND
+ENGINE_STARTS_MAX: Final = 3  # in one term without reaching protection; then the standby may be the cause
+RETRY_FIRST: Final = SECOND // 10  # before an action is repeated; its effect normally shows at once
+RETRY_MAX: Final = 10 * SECOND
+RETRY_MAX_URGENT: Final = SECOND  # for the actions for which clients may be waiting
+BACKOFF_FIRST: Final = 2 * SECOND  # before a standby or a switchover is tried again; one poll, for new reports
+BACKOFF_MAX: Final = 30 * SECOND
+FAILURE_MEMORY: Final = 60 * SECOND  # a failure is reported, and lengthens the next back-off, for this long
+
+_URGENT: Final = (a.Swap, a.Claim, a.Promote, a.Adopt, a.StopEngine, a.UnblockOutput, a.ResumeGuest)
+_SWITCHING: Final = (EngineState.HANDED_OVER, EngineState.UNRESPONSIVE)
+_PROMOTIONS: Final = (Cause.FAILOVER, Cause.SWITCHOVER)
+_FINAL_ENDS: Final = (EndReason.POWEROFF, EndReason.DESTROYED, EndReason.CRASH, EndReason.MOVED)
+
+
+@dataclass(slots=True)
+class _Backoff:
+    """An exponential back-off, which starts again after a time without failures."""
+
+    until: int = 0
+    delay: int = 0
+    problem: Problem | None = None
+
+    def fail(self, now: int, problem: Problem | None, first: int = BACKOFF_FIRST, limit: int = BACKOFF_MAX) -> None:
+        self.delay = min(2 * self.delay, limit) if self.is_recent(now) else first
+        self.until, self.problem = now + self.delay, problem
+
+    def is_recent(self, now: int) -> bool:
+        return self.delay > 0 and now < self.until + FAILURE_MEMORY
+
+
+@dataclass(slots=True)
+class _TermMemory:
+    """What is remembered about a guest until this host adopts another record."""
+
+    term: int = 0
+    timers: dict[str, int] = field(default_factory=dict)  # since when each condition has held
+    retries: dict[type[a.Action], tuple[a.Action, _Backoff]] = field(default_factory=dict)  # the last of each type
+    releasing: bool = False  # the standby has failed, and that has been counted
+    engine_starts: int = 0
+    engine_spec: GuestSpec | None = None  # with which the engine was started
+    promotion_cancelled: bool = False
+
+
+@dataclass(slots=True)
+class _Memory:
+    """What is remembered about a guest. An agent that restarts without it only waits or retries once more."""
+
+    in_term: _TermMemory = field(default_factory=_TermMemory)
+    standbys: dict[HostId, _Backoff] = field(default_factory=dict)
+    chosen: HostId | None = None  # the next standby, until the record names it
+    prepared: bool = False  # `chosen` has accepted
+    switching: bool = False  # a handover has begun, and its result is not known
+    switchover: _Backoff = field(default_factory=_Backoff)
+    move_failure: Problem | None = None  # why `move_to` is to be cleared
+    problem: Problem | None = None
+    deadline: int | None = None
+
+    def standby_failed(self, host: HostId, now: int, problem: Problem, first: int = BACKOFF_FIRST) -> None:
+        self.standbys.setdefault(host, _Backoff()).fail(now, problem, first)
+
+
+class Reconciler:
+    """Decides what one host's agent does. Not thread-safe. Times are nanoseconds of the driver's monotonic clock."""
+
+    def __init__(self) -> None:
+        self._memory: dict[str, _Memory] = {}
+        self._deadline: int | None = None
+
+    def step(self, view: a.View, now_ns: int, busy: AbstractSet[str] = frozenset()) -> list[a.Action]:
+        """Return the next action of each guest that needs one. `busy`: the guests with an action in progress."""
+        step = _Step(view, now_ns, self._memory)
+        actions: list[a.Action] = []
+        if step.freeze and not view.cluster.frozen and step.freeze.uuid not in busy:
+            memory = self._memory.setdefault(step.freeze.uuid, _Memory())
+            if _is_due(memory, step.freeze, now_ns):
+                actions.append(step.freeze)
+                busy = {*busy, step.freeze.uuid}
+        for uuid, guest in view.cluster.guests.items():
+            if uuid in busy:
+                continue
+            if uuid in view.local.guests or view.host in (guest.record.owner, guest.record.standby):
+                memory = self._memory.setdefault(uuid, _Memory())
+                if action := _GuestStep(step, uuid, guest, memory).decide():
+                    actions.append(action)
+            else:
+                self._memory.pop(uuid, None)
+        due = (memory.deadline for memory in self._memory.values())
+        self._deadline = min((each for each in due if each is not None and each > now_ns), default=None)
+        return actions
+
+    def completed(self, action: a.Action, problem: Problem | None, now_ns: int) -> None:
+        """Take the result of an action that step() has returned. `problem`: why it has failed."""
+        memory = self._memory.setdefault(action.uuid, _Memory())
+        in_term = memory.in_term
+        match action:
+            case a.PrepareStandby(host=host):
+                memory.prepared = problem is None
+                if problem:
+                    memory.chosen = None
+                    memory.standby_failed(host.id, now_ns, problems.standby_refused(host.name, problem))
+                    if action.spec.move_to == host.id:
+                        memory.move_failure = problems.standby_refused(host.name, problem)
+                return
+            case a.StartSwitchover() if problem:
+                memory.move_failure = problem
+            case a.StartEngine(spec=spec):
+                in_term.engine_starts += 1
+                in_term.engine_spec = spec
+            case a.CancelPromotion():
+                in_term.promotion_cancelled = problem is None
+        # An action that has succeeded without an effect is delayed like one that has failed, so that nothing spins.
+        last, retry = in_term.retries.get(type(action), (None, _Backoff()))
+        if problem or action == last:
+            retry.fail(now_ns, problem, RETRY_FIRST, RETRY_MAX_URGENT if isinstance(action, _URGENT) else RETRY_MAX)
+        else:
+            retry = _Backoff()
+        in_term.retries[type(action)] = action, retry
+
+    def deadline(self) -> int | None:
+        """Return when step() is due even if nothing changes. None: no timer is running."""
+        return self._deadline
+
+    def problem(self, uuid: str) -> Problem | None:
+        """Return why the last step could not run, protect or move the guest."""
+        memory = self._memory.get(uuid)
+        return memory.problem if memory else None
+
+
+def _is_due(memory: _Memory, action: a.Action, now: int) -> bool:
+    """Return whether an action may be issued now. If it is a repetition, report its last failure and set the timer."""
+    last, retry = memory.in_term.retries.get(type(action), (None, None))
+    if retry is None or action != last:
+        return True
+    memory.problem = retry.problem or memory.problem
+    if now < retry.until:
+        memory.deadline = min(
+            retry.until, memory.deadline if memory.deadline and memory.deadline > now else retry.until
+        )
+    return now >= retry.until
+
+
+def accounts_for(stored: StoredRecord | None, record: ClusterRecord) -> bool:
+    """Return whether a host's stored state explains a later record that names it as the owner. If it does not, the host
+    has lost state, and its disks may be as old as that state.
+    """
+    if record.cause in (Cause.PROTECT, Cause.FORCED):
+        return True  # an operator has chosen this host
+    if stored is None:
+        return False
+    if record.cause is Cause.RELINQUISH:
+        return stored.record.term >= record.term - 2  # it may have missed the term of the failover
+    return stored.intent >= record.term
+
+
+def _is_forced(stored: StoredRecord, record: ClusterRecord) -> bool:
+    """Return whether an operator has made this host the owner without etcd, which still has an unrelated `record`."""
+    if stored.record.cause is not Cause.FORCED or not stored.is_owner or record == stored.record:
+        return False
+    follows = record.cause is Cause.FORCED or (record.owner == stored.host and accounts_for(stored, record))
+    return not (follows and record.term > stored.record.term)
+
+
+class _Step:
+    """What the guests have in common in one step."""
+
+    def __init__(self, view: a.View, now: int, memory: dict[str, _Memory]) -> None:
+        self.view, self.now, self._memory = view, now, memory
+        self.freeze = self._detect_restore() if view.quorum else None
+        self.member = view.cluster.hosts.get(view.host)
+        # Why no record can change; None: they can.
+        self.obstacle = view.cluster.frozen or (self.freeze.reason if self.freeze else None)
+        if not view.quorum:
+            self.obstacle = problems.NO_QUORUM
+        elif self.member is None:
+            self.obstacle = self.obstacle or problems.NOT_A_MEMBER
+
+    def _detect_restore(self) -> a.Freeze | None:
+        """Find a record that this host has adopted, and that etcd has lost."""
+        for uuid, report in self.view.local.guests.items():
+            stored, guest = report.stored, self.view.cluster.guests.get(uuid)
+            if stored is None:
+                continue
+            if guest is None:
+                return a.Freeze(uuid, problems.etcd_restored(uuid, stored.record, None))
+            if _is_ahead(stored.record, guest.record) and not _is_forced(stored, guest.record):
+                return a.Freeze(uuid, problems.etcd_restored(guest.spec.name, stored.record, guest.record))
+        return None
+
+    @cached_property
+    def placement(self) -> Placement:
+        placement = Placement(self.view)
+        for uuid, memory in self._memory.items():
+            guest = self.view.cluster.guests.get(uuid)
+            if memory.chosen and guest and guest.record.standby != memory.chosen:
+                placement.reserve(memory.chosen, guest.spec)
+        return placement
+
+
+def _is_ahead(adopted: ClusterRecord, record: ClusterRecord) -> bool:
+    """Return whether `record` is neither `adopted` nor a later one."""
+    return adopted.term >= record.term and adopted != record
+
+
+class _GuestStep:
+    """The decision for one guest in one step. Each method returns the next action, or None if there is none yet."""
+
+    def __init__(self, step: _Step, uuid: str, guest: Guest, memory: _Memory) -> None:
+        self.step, self.view, self.now = step, step.view, step.now
+        self.uuid, self.spec, self.record, self.memory = uuid, guest.spec, guest.record, memory
+        self.local = step.view.local.guests.get(uuid, NO_REPORT)
+        self.drain = step.member.drain if step.member else None
+        self._obstacle = step.obstacle
+        term = self.local.stored.record.term if self.local.stored else 0
+        if memory.in_term.term != term:
+            memory.in_term = _TermMemory(term)
+        self.in_term = memory.in_term
+        self._timers, self.in_term.timers = self.in_term.timers, {}  # a timer that is not checked again is reset
+
+    def decide(self) -> a.Action | None:
+        memory = self.memory
+        memory.problem = memory.deadline = None
+        action = self._follow_record()
+        if action and not _is_due(memory, action, self.now):
+            action = None
+        if memory.switchover.problem and self._is_before(memory.switchover.until + FAILURE_MEMORY):
+            memory.problem = memory.switchover.problem if self._reports_switchover() else memory.problem
+        return action
+
+    def _reports_switchover(self) -> bool:
+        """A failed switchover is reported until the next request, unless the guest has a more urgent problem."""
+        local = self.local
+        return self.spec.move_to is None and local.domain is DomainState.RUNNING and self._obstacle is None
+
+    # ------------------------------------------------------------ the record
+
+    def _follow_record(self) -> a.Action | None:
+        """Adopt a later record, or act in this host's role in the adopted one."""
+        stored, record, is_owner = self.local.stored, self.record, self.record.owner == self.view.host
+        if stored is None and self.spec.desired is Desired.UNMANAGED:
+            return a.CompleteShutdown(self.uuid) if is_owner and self.local.domain is DomainState.ENDED else None
+        if stored and _is_forced(stored, record):
+            self.record, self._obstacle = stored.record, problems.forced(self.spec.name)
+        elif stored is None or record.term > stored.record.term:
+            return self._adopt()
+        elif record != stored.record:  # the copy on disk is out of date, or etcd was restored: `obstacle` is set
+            self.record = stored.record
+        if stored.is_owner:
+            return self._as_owner()
+        self.memory.chosen = None
+        return self._as_former_owner() or (self._as_standby(stored) if stored.is_standby else self._as_other_host())
+
+    def _adopt(self) -> a.Action | None:
+        stored, record, hosts = self.local.stored, self.record, self.view.cluster.hosts
+        if stored is None and not self.view.quorum:
+            return None  # the copy on disk may be from before `unprotect`
+        if record.owner != self.view.host:
+            return a.Adopt(self.uuid, record, hosts.get(record.owner))
+        if not accounts_for(stored, record) or (self.local.restored and record.cause is not Cause.FORCED):
+            return self._blocked(problems.stale_state(self.spec.name, record.term))
+        if record.cause in _PROMOTIONS:
+            return a.Promote(self.uuid, record)
+        return a.Adopt(self.uuid, record, hosts.get(record.standby) if record.standby else None)
+
+    def _swap(self, owner: HostId, standby: HostId | None, cause: Cause) -> a.Action | None:
+        """Replace the adopted record. The intent is stored first, because a swap can be applied at any later time."""
+        if obstacle := self.obstacle:
+            return self._blocked(obstacle)
+        new = self.record.next(owner, standby, cause)
+        if cause in _PROMOTIONS:
+            new = replace(new, previous=self.record.owner)
+        return a.Swap(self.uuid, self.record, new) if self._has_intent else a.StoreIntent(self.uuid, new.term)
+
+    @property
+    def _has_intent(self) -> bool:
+        return self.local.stored is not None and self.local.stored.intent > self.record.term
+
+    @cached_property
+    def obstacle(self) -> Problem | None:
+        """Why this guest's record cannot change now; None: it can."""
+        if self._obstacle:
+            return self._obstacle
+        for peer in self.view.peers.values():
+            stored = peer.guests.get(self.uuid, NO_REPORT).stored
+            if stored and _is_ahead(stored.record, self.record):
+                return problems.PEER_AHEAD
+        return None
+
+    # ------------------------------------------------------------ the standby, and hosts without a role
+
+    def _as_standby(self, stored: StoredRecord) -> a.Action | None:
+        replica = self.local.replica
+        if stored.has_claim:  # it has silenced the secondary, so it is always completed, even without the replica
+            if replica and replica.state in (ReplicaState.CLAIMING, ReplicaState.UNRESPONSIVE):
+                return None
+            return self._swap(
+                self.view.host, None, Cause.SWITCHOVER if replica and replica.handover else Cause.FAILOVER
+            )
+        if replica is None:
+            return None
+        if 0 < replica.term < self.record.term:
+            return a.DropReplica(self.uuid, self.record.term)
+        if replica.state is not ReplicaState.PEER_LOST or self.spec.desired is not Desired.RUNNING:
+            return None
+        # Without quorum a claim would turn a short network fault into an outage until etcd is back.
+        return self._blocked(self.obstacle) if self.obstacle else a.Claim(self.uuid, self.record.term)
+
+    def _as_other_host(self) -> a.Action | None:
+        local = self.local
+        if local.replica:
+            return self._drop_replica()
+        if self.spec.desired is Desired.UNMANAGED and self.view.quorum and local.domain is DomainState.ABSENT:
+            return a.Unmanage(self.uuid)
+        return None
+
+    def _drop_replica(self) -> a.Action | None:
+        replica = self.local.replica
+        if replica is None or replica.state is ReplicaState.UNRESPONSIVE:
+            return None
+        return a.DropReplica(self.uuid, self.record.term)
+
+    # ------------------------------------------------------------ a former owner
+
+    def _as_former_owner(self) -> a.Action | None:
+        """Stop a stale domain, and keep it for as long as the guest may be relinquished."""
+        local = self.local
+        if local.engine:
+            return a.StopEngine(self.uuid)
+        if local.domain in (DomainState.ABSENT, DomainState.UNKNOWN):
+            if local.domain is DomainState.ABSENT:
+                self.memory.switching, self.memory.move_failure = False, None
+            return None
+        if self._owner_has_run_guest():
+            return a.DestroyGuest(self.uuid)
+        return a.PauseGuest(self.uuid) if local.domain is DomainState.RUNNING and not local.held else None
+
+    def _owner_has_run_guest(self) -> bool:
+        if self.record.cause is Cause.STANDBY:
+            return True  # only a host that has run the guest chooses a standby
+        owner = self._report_of(self.record.owner)
+        if owner is None or owner.stored is None or owner.stored.record != self.record:
+            return False
+        return not owner.never_ran and owner.replica is None
+
+    # ------------------------------------------------------------ the owner
+
+    def _as_owner(self) -> a.Action | None:
+        local, record = self.local, self.record
+        if local.restored:
+            return self._blocked(problems.stale_state(self.spec.name, record.term))
+        if record.cause in _PROMOTIONS and self._is_promotion_incomplete():
+            return self._complete_promotion()
+        if record.standby is None:  # no other host can start the guest, so the clients come first
+            if local.engine:
+                return a.StopEngine(self.uuid)
+            if local.held:
+                return a.ResumeGuest(self.uuid)
+            if local.output_blocked and local.domain in (DomainState.RUNNING, DomainState.PAUSED):
+                return a.UnblockOutput(self.uuid)
+        if local.domain is DomainState.ENDED and local.engine is None:
+            return a.CompleteShutdown(self.uuid)
+        if self.spec.desired is Desired.UNMANAGED:
+            return self._unmanage()
+        if local.domain is DomainState.ABSENT:
+            return self._without_domain()
+        action = self._replicate(record.standby) if record.standby else None
+        if action or self.in_term.releasing:
+            return action
+        return self._update_spec() or self._place() or self._switch_over()
+
+    def _unmanage(self) -> a.Action | None:
+        if not self.view.quorum:
+            return self._blocked(problems.NO_QUORUM)
+        self.memory.chosen = None
+        if self.record.standby or self._has_intent:  # an earlier swap must not name a standby afterwards
+            return self._release_standby()
+        return a.Unmanage(self.uuid)
+
+    def _update_spec(self) -> a.Action | None:
+        """Make the spec describe the domain that runs here, and clear a request that has completed or failed."""
+        local, memory, spec = self.local, self.memory, self.spec
+        if memory.switching and not (local.engine and local.engine.state in _SWITCHING):
+            memory.move_failure = memory.move_failure or problems.NOT_TAKEN_OVER
+        if memory.move_failure and (memory.switching or spec.move_to):
+            memory.switching = False
+            memory.switchover.fail(self.now, problems.switchover_failed(memory.move_failure))
+        if spec.move_to is None:
+            memory.move_failure = None
+        elif spec.move_to == self.view.host or memory.move_failure:
+            spec = replace(spec, move_to=None)
+        if local.domain is DomainState.RUNNING:
+            if spec.desired is Desired.STOPPED or spec.ended:
+                spec = replace(spec, desired=Desired.RUNNING, ended=None)
+            if local.info and _definition(local.info) != _definition(spec.info):
+                spec = replace(spec, info=local.info)
+        return self._write_spec(spec)
+
+    def _write_spec(self, spec: GuestSpec) -> a.Action | None:
+        return a.UpdateSpec(self.uuid, self.spec, spec) if spec is not self.spec and self.view.quorum else None
+
+    # ------------------------------------------------------------ the owner after its claim has won
+
+    def _is_promotion_incomplete(self) -> bool:
+        local = self.local
+        if local.domain is DomainState.RUNNING and not local.never_ran:
+            return local.replica is not None and local.replica.state is ReplicaState.PROMOTING
+        return local.never_ran or (local.replica is not None and local.replica.state is not ReplicaState.UNRESPONSIVE)
+
+    def _complete_promotion(self) -> a.Action | None:
+        """Wait for the guest to start. If it cannot, relinquish it to its former owner, or boot it from the disks."""
+        local, previous = self.local, self.record.previous
+        state = local.replica.state if local.replica else None
+        if state is ReplicaState.CLAIMED:
+            return a.Promote(self.uuid, self.record)
+        if state not in (None, ReplicaState.FAILED):
+            return None
+        if not local.never_ran:
+            return self._boot() if local.domain is DomainState.ABSENT else None
+        former = self._report_of(previous) if previous else NO_REPORT
+        if former is None and not self._has_lasted("former owner unreachable", PEER_GRACE):
+            return None
+        if obstacle := self.obstacle:
+            return self._blocked(obstacle)  # the secondary keeps trying meanwhile
+        if not self.in_term.promotion_cancelled:
+            return a.CancelPromotion(self.uuid)
+        if previous and former and former.domain in (DomainState.RUNNING, DomainState.PAUSED):
+            return self._swap(previous, None, Cause.RELINQUISH)
+        return self._swap(self.view.host, None, Cause.BOOT)
+
+    # ------------------------------------------------------------ the owner without a domain
+
+    def _without_domain(self) -> a.Action | None:
+        local, spec = self.local, self.spec
+        self.memory.chosen, self.memory.switching = None, False
+        if self.drain is Drain.SHUTDOWN:
+            return None  # the host's shutdown has ended the guest, which is to run again afterwards
+        ended = local.permitted and local.end in _FINAL_ENDS
+        if ended and spec.ended is None:
+            return self._write_spec(replace(spec, desired=Desired.STOPPED, ended=local.end))
+        if spec.desired is Desired.STOPPED and spec.move_to:
+            self.memory.switchover.fail(self.now, problems.switchover_failed(problems.NOT_RUNNING))
+            return self._write_spec(replace(spec, move_to=None))
+        if self._is_engine_finishing():
+            return None
+        if spec.desired is Desired.STOPPED:
+            return self._release_standby() if self.record.standby else None
+        if local.engine:
+            return a.StopEngine(self.uuid)
+        if not ended and self._may_fail_over():
+            return self._blocked(self.obstacle or problems.AWAITING_FAILOVER)
+        return self._boot()
+
+    def _is_engine_finishing(self) -> bool:
+        """Return whether the engine is sending the last writes of a domain that has ended, or awaits its reboot."""
+        engine = self.local.engine
+        if engine is None or engine.state is EngineState.PEER_LOST or self.local.end is EndReason.HOST_LOST:
+            return False
+        return not self._has_lasted("engine without domain", PROCESS_LIMIT)
+
+    def _may_fail_over(self) -> bool:
+        """Return whether to wait for the standby, whose replica has the guest's memory and connections."""
+        standby = self.record.standby
+        if standby is None or standby not in self.view.cluster.hosts:
+            return False
+        if self.obstacle:
+            return True  # the standby could not have claimed the guest, so no timer runs
+        report = self._report_of(standby)
+        if report is None or (report.replica and report.replica.state is ReplicaState.UNRESPONSIVE):
+            return not self._has_lasted("standby unreachable", PEER_GRACE)
+        has_replica = report.replica is not None and report.replica.state is not ReplicaState.SYNCING
+        has_claim = report.stored is not None and report.stored.has_claim
+        return (has_replica or has_claim) and not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
+
+    def _boot(self) -> a.Action | None:
+        """Boot the guest from its disks, in a term that was begun for that purpose. A read would race with a claim."""
+        local, record = self.local, self.record
+        may_boot = record.cause in (Cause.BOOT, Cause.FORCED) and local.permitted and local.end not in _FINAL_ENDS
+        if not may_boot:
+            return self._swap(self.view.host, None, Cause.BOOT)
+        if not self.view.quorum and record.cause is Cause.BOOT:
+            return self._blocked(problems.NO_QUORUM)  # the guest may have been stopped since
+        if self.spec.ended:
+            return self._write_spec(replace(self.spec, ended=None))
+        return self._drop_replica() or a.BootGuest(self.uuid, self.spec)
+
+    # ------------------------------------------------------------ the owner with a standby
+
+    def _replicate(self, standby: HostId) -> a.Action | None:
+        """Keep an engine running, and release a standby that has failed."""
+        engine, in_term, name = self.local.engine, self.in_term, self._name_of(standby)
+        if self.memory.chosen == standby:
+            self.memory.chosen = None
+        if standby not in self.view.cluster.hosts or self._is_reboot_blocked(standby):
+            return self._standby_failed(standby, problems.standby_lost(name))
+        if engine is None:
+            return self._start_engine(standby)
+        match engine.state:
+            case EngineState.PEER_LOST:
+                return self._standby_failed(standby, problems.standby_lost(name))
+            case EngineState.HANDED_OVER:
+                self.memory.switching = True
+                if self._has_lasted("handed over", PEER_GRACE):
+                    return self._standby_failed(standby, problems.NOT_TAKEN_OVER)
+            case EngineState.UNRESPONSIVE:
+                if self._has_lasted("engine hung", HUNG_LIMIT if self.local.output_blocked else PROCESS_LIMIT):
+                    return a.StopEngine(self.uuid)
+            case EngineState.SYNCING:
+                report = self._report_of(standby)
+                if report and report.replica is None and self._has_lasted("no session", PROCESS_LIMIT):
+                    return self._standby_failed(standby, problems.standby_lost(name))
+            case EngineState.PROTECTED:
+                in_term.engine_starts = 0
+                in_term.engine_spec = in_term.engine_spec or self.spec
+                if in_term.engine_spec.options != self.spec.options and not self.obstacle:
+                    return self._release_standby()  # one engine serves one term
+        in_term.releasing = False
+        return None
+
+    def _is_reboot_blocked(self, standby: HostId) -> bool:
+        """Return whether a reboot seems to wait at the start gate, which needs a reply from the standby."""
+        peer = self.view.peers.get(standby)
+        limit = PROCESS_LIMIT if peer and peer.secondary_ready else PEER_GRACE
+        return self.local.domain is DomainState.UNKNOWN and self._has_lasted("rebooting", limit)
+
+    def _start_engine(self, standby: HostId) -> a.Action | None:
+        local, name = self.local, self._name_of(standby)
+        report = self._report_of(standby)
+        adopted = report is not None and report.stored is not None and report.stored.record == self.record
+        runnable = local.domain is DomainState.RUNNING and not local.held
+        if self.obstacle:  # only acks can release the output now
+            self.in_term.releasing = False
+            self.memory.problem = self.obstacle
+            return a.StartEngine(self.uuid, self.spec) if runnable and (adopted or local.output_blocked) else None
+        # A new engine would keep the output blocked for its entire full sync.
+        if local.output_blocked or local.held or self.in_term.engine_starts >= ENGINE_STARTS_MAX:
+            return self._standby_failed(standby, problems.engine_failed(name), first=RETRY_FIRST)
+        if adopted and runnable and self.view.peers[standby].secondary_ready:
+            self.in_term.releasing = False
+            return a.StartEngine(self.uuid, self.spec)
+        if self._has_lasted("standby not ready", PEER_GRACE):
+            return self._standby_failed(standby, problems.standby_lost(name))
+        return None
+
+    def _standby_failed(self, standby: HostId, problem: Problem, first: int = BACKOFF_FIRST) -> a.Action | None:
+        if not self.in_term.releasing and not self.obstacle:
+            self.in_term.releasing = True
+            self.memory.standby_failed(standby, self.now, problem, first)
+            if self.spec.move_to == standby:
+                self.memory.move_failure = problem
+        return self._release_standby()
+
+    def _release_standby(self) -> a.Action | None:
+        """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""
+        return self._swap(self.view.host, None, Cause.STANDBY)
+
+    # ------------------------------------------------------------ placement and switchover
+
+    def _place(self) -> a.Action | None:
+        """Choose a standby if there is none, or if it is drained or is not the target of a requested switchover."""
+        memory, standby, target = self.memory, self.record.standby, self.spec.move_to
+        current = self.view.cluster.hosts.get(standby) if standby else None
+        if memory.switching or (current and not current.drain and target in (None, standby)):
+            memory.chosen = None
+            return None
+        if self.local.domain is not DomainState.RUNNING:
+            memory.chosen = None
+            return self._blocked(problems.PAUSED if self.local.domain is DomainState.PAUSED else None)
+        if self.obstacle:
+            return self._blocked(self.obstacle)
+        hosts = self._candidates()
+        if memory.prepared and any(host.id == memory.chosen for host in hosts):
+            return self._release_standby() if standby else self._swap(self.view.host, memory.chosen, Cause.STANDBY)
+        memory.chosen, memory.prepared = None, False
+        if hosts:
+            return self._prepare(hosts)
+        if target and self._has_lasted("target unavailable", PEER_GRACE):
+            memory.move_failure = problems.target_unavailable(self._name_of(target))
+            return self._update_spec()
+        if current is None:
+            return self._blocked(self._why_no_standby())
+        # A host is drained in order to be stopped. If this one is drained too, the guest has nowhere to go.
+        if current.drain and (current.drain is Drain.SHUTDOWN or not self.drain):
+            return self._release_standby()
+        return self._blocked(problems.DRAIN_BLOCKED if current.drain else None)
+
+    def _candidates(self) -> list[Host]:
+        """Return the hosts that can be asked now. Those that have failed repeatedly come last, oldest failure first."""
+        hosts, failures = self.step.placement.candidates(self.uuid), self.memory.standbys
+        if self.spec.move_to:
+            target = [host for host in hosts if host.id == self.spec.move_to]
+            if target or self.record.standby:
+                return target
+
+        def failed_until(host: Host) -> int:
+            backoff = failures.get(host.id)
+            return backoff.until if backoff and backoff.delay > BACKOFF_FIRST and backoff.is_recent(self.now) else 0
+
+        ready = (host for host in hosts if host.id not in failures or not self._is_before(failures[host.id].until))
+        return sorted(ready, key=failed_until)
+
+    def _prepare(self, hosts: list[Host]) -> a.Action | None:
+        placement = self.step.placement
+        if hosts[0].id == self.spec.preferred_standby:
+            hosts = hosts[:1]
+        for host in hosts:
+            if placement.has_capacity(host.id, self.uuid):
+                self.memory.chosen = host.id
+                placement.reserve(host.id, self.spec)
+                return a.PrepareStandby(self.uuid, self.spec, host)
+        return self._blocked(None if self.record.standby else problems.SYNC_QUEUED)
+
+    def _why_no_standby(self) -> Problem:
+        failures = (self.memory.standbys.get(host.id) for host in self.step.placement.candidates(self.uuid))
+        refusal = next((backoff.problem for backoff in failures if backoff), None)
+        return problems.DRAIN_BLOCKED if self.drain and refusal is None else problems.no_standby(refusal)
+
+    def _switch_over(self) -> a.Action | None:
+        """Hand a protected guest over to its standby, on request or because this host is drained."""
+        memory, engine, standby, target = self.memory, self.local.engine, self.record.standby, self.spec.move_to
+        if standby is None or not (target == standby or (target is None and self.drain)):
+            return None
+        if engine is None or engine.state is not EngineState.PROTECTED or self.view.cluster.hosts[standby].drain:
+            return None
+        if self.obstacle:
+            return self._blocked(self.obstacle)
+        if self._report_of(standby) is None:  # only its agent can swap
+            if target and self._has_lasted("target unavailable", PEER_GRACE):
+                memory.move_failure = problems.target_unavailable(self._name_of(target))
+                return self._update_spec()
+            return self._blocked(None if target else problems.DRAIN_BLOCKED)
+        if target is None and self._is_before(memory.switchover.until):
+            return None
+        memory.switching = True
+        return a.StartSwitchover(self.uuid)
+
+    # ------------------------------------------------------------ primitives
+
+    def _report_of(self, host: HostId) -> GuestReport | None:
+        """Return another host's report of the guest; None: its agent is unreachable."""
+        report = self.view.peers.get(host)
+        return report.guests.get(self.uuid, NO_REPORT) if report else None
+
+    def _name_of(self, host: HostId) -> str:
+        member = self.view.cluster.hosts.get(host)
+        return member.name if member else host
+
+    def _blocked(self, problem: Problem | None) -> a.Action | None:
+        self.memory.problem = problem
+        return None
+
+    def _has_lasted(self, condition: str, duration: int) -> bool:
+        """Return whether every step for `duration` has checked this condition, which holds now."""
+        since = self.in_term.timers[condition] = self._timers.get(condition, self.now)
+        return not self._is_before(since + duration)
+
+    def _is_before(self, time: int) -> bool:
+        """Return whether `time` is in the future. If so, another step is due then."""
+        if self.now < time:
+            self.memory.deadline = min(time, self.memory.deadline or time)
+        return self.now < time
+
+
+def _definition(info: DomainInfo) -> object:
+    """Return the part of a domain's description that its next boot and its volumes depend on."""
+    return info.name, info.config, info.disks
