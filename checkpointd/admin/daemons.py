@@ -240,7 +240,7 @@ def _locked_guests(state_dir: Path, daemons: Iterable[DaemonStatus]) -> list[Uns
     with suppress(OSError, CheckpointdError):  # the state directory belongs to another user
         for record in (record for records in OwnershipStore.all_in(state_dir) for record in records.records()):
             problem = record.conflict
-            if problem is None and record.volumes and record.uuid not in served:
+            if problem is None and record.volumes and record.uuid not in served and record.cluster is None:
                 problem = arbiter.may_start(record, arbiter.StartAttempt(""), None)
             if problem is not None:
                 found.append(UnservedGuest(record.uuid, record.name, None, problem))

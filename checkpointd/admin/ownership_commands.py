@@ -44,7 +44,7 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
     if secondary:
         reason = "an operator is starting the guest from its disks"
         send_command(secondary, "release", guest=guest.record.uuid, reason=reason, replica=False)
-    return ownership_overrides.promote_disks(guest)
+    return ownership_overrides.promote_disks(guest, run_dir)
 
 
 def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership_overrides.OverrideReport:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.daemon.history import utc
-from checkpointd.ha import arbiter, start_gate
+from checkpointd.ha import arbiter, permits, start_gate
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Side, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
@@ -115,7 +115,7 @@ def peer_is_off(peer: str | None) -> str:
 # -------------------------------------------------------------------- failover --force, without a replica of memory
 
 
-def promote_disks(guest: StoredGuest) -> OverrideReport:
+def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     """Make this host the owner of a guest of which it has only the replica of the disks. The secondary must have
     released them. Raises OwnershipError, VolumeError and StateError, and then the record is unchanged.
     """
@@ -164,7 +164,7 @@ def promote_disks(guest: StoredGuest) -> OverrideReport:
             # Unless the replica is final, the old owner has acknowledged writes that it does not contain.
             return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=final)
 
-        records.update(record.uuid, promoted)
+        permits.update(records, run_dir, record.uuid, promoted)
     if paths and not final:
         report.result += ". To protect it to the old host later, run `checkpointd discard` there first"
     return report
@@ -201,7 +201,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
             )
             return current.with_volumes(present).standalone(current.term + OVERRIDE_TERM_STEP, inherit=inherit)
 
-        records.update(record.uuid, overridden)
+        permits.update(records, run_dir, record.uuid, overridden)
         for disk in changed:  # only now: until the record has changed, the fingerprint must keep the gate closed
             ChangeLog(records.host_dir, record.uuid, disk).remove()
         if running:

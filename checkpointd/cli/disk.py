@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         )
 
         if args.action == "vif":
-            hotplug.admit_vif(args.backend, args.state_dir)
+            hotplug.admit_vif(args.backend, args.state_dir, args.run_dir)
         else:
             (hotplug.add if args.action == "add" else hotplug.remove)(args.backend, args.state_dir, args.run_dir)
     return 0

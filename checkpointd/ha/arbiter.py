@@ -12,6 +12,7 @@ from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.ownership import TRACKED, Lineage, Side, VolumeContent
+from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ class RefusalCode(StrEnum):
     STALE = "stale"  # the peer's disks descend from these
     SPLIT_BRAIN = "split-brain"  # neither copy descends from the other
     NOT_ASSIGNED = "not-assigned"  # the administrator of this host has not given the volume to the guest
+    NO_PERMIT = "no-permit"  # the cluster has not confirmed since this host's boot that it owns the guest
+    LATER_TERM = "later-term"  # the standby has adopted a record that this host has not
 
 
 class Ancestry(Enum):
@@ -93,6 +96,8 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
     guest = shlex.quote(record.display_name)
     force = f"`checkpointd standalone {guest} --force`"
     failover = record.failover is not None and record.failover.is_of(record)
+    if refusal := _cluster_refusal(record, start, failover=failover):
+        return refusal
     if start.incoming and start.volumes and not failover:
         return Problem(
             RefusalCode.MIGRATION,
@@ -140,19 +145,64 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
     return Problem(peer.code, f"{guest} is not started, because of its copy on {where}. {peer.message}", peer.hint)
 
 
+def _cluster_refusal(record: Ownership, start: StartAttempt, *, failover: bool) -> Problem | None:
+    """Apply the rules for a managed guest, with or without disks. The start gate also checks its permit."""
+    if record.cluster is None:
+        return None
+    guest = shlex.quote(record.display_name)
+    if not record.cluster.is_owner:
+        return Problem(
+            RefusalCode.NOT_OWNER,
+            f"Another host of the cluster owns {guest}. The guest is not started.",
+            f"Run `checkpointd start {guest}` to start it there, or `checkpointd switchover {guest}` to move it.",
+        )
+    if start.incoming and (not failover or record.is_promotion_cancelled):
+        return Problem(
+            RefusalCode.MIGRATION,
+            f"{guest} belongs to the cluster, so it is not started by `xl migrate` or from a recording.",
+            f"To move it, run `checkpointd switchover {guest}`.",
+        )
+    if record.never_ran and not start.incoming:
+        return Problem(
+            RefusalCode.REPLICA,
+            f"A failover of {guest} to this host is in progress, so the guest is not started from its disks.",
+            "Check `checkpointd status`.",
+        )
+    return None
+
+
+def no_permit(record: Ownership) -> Problem:
+    """Return the refusal for a managed guest without a permit (permits.py)."""
+    guest = shlex.quote(record.display_name)
+    return Problem(
+        RefusalCode.NO_PERMIT,
+        f"{guest} belongs to the cluster, and may have failed over while this host was down. The guest is not started.",
+        f"The agent starts it if this host is still the owner. Check `checkpointd status`, or run `checkpointd start "
+        f"{guest}`.",
+    )
+
+
 def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
     """Return whether may_start() needs the peer's objection. It does not for a further device of a running domain."""
     running = record.owner is Side.LOCAL and start.domain != "" and start.domain == record.domain
     return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
 
 
-def objection(record: Ownership, source: Lineage, *, running: bool, replica: bool) -> Problem | None:
+def objection(record: Ownership, source: Lineage, *, running: bool, replica: bool, term: int = 0) -> Problem | None:
     """Return why the peer, which has the copy `source`, must not start the guest; None: it may. `record`: this host's.
 
-    `running`: the guest runs on this host. `replica`: this host has or is receiving a replica of its memory. The
-    text is for the operator of the peer.
+    `running`: the guest runs on this host. `replica`: this host has or is receiving a replica of its memory.
+    `term`: the peer's cluster_term. The text is for the operator of the peer.
     """
     guest = shlex.quote(record.display_name)
+    if term and record.cluster and record.owner is not None:
+        # The owner's disks are the current ones. A stale domain here, or a replica of an earlier term, can never run.
+        hint = "Check `checkpointd status`."
+        if record.term > term:
+            return Problem(RefusalCode.LATER_TERM, f"The guest is in term {record.term} there, not in {term}.", hint)
+        if record.term == term and (replica or record.cluster.has_claim):
+            return Problem(RefusalCode.REPLICA, "The standby has a replica, and may fail over to it.", hint)
+        return None
     if running:
         return Problem(RefusalCode.RUNNING, "The guest runs on the peer.", "Protect it from that host.")
     if replica:
@@ -187,6 +237,9 @@ def may_overwrite(
     `created`: the secondary creates volumes of this kind itself, so they need no assignment.
     """
     relation = ancestry(Lineage(record.generations, record.domain), source)
+    # Every term of a cluster adds a generation, so the last common one may have dropped out of the source's list.
+    if record.cluster and relation is Ancestry.UNRELATED and len(source.generations) == GENERATIONS_MAX:
+        relation = relation if record.conflict else Ancestry.ANCESTOR
     paths = {probe.path for probe in volumes}
     for probe in volumes:
         known = record.volume(probe.path)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.ha.ownership import FailoverPhase
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_this_boot
 
@@ -30,7 +30,8 @@ class FailoverLog:
 
     FENCING is on stable storage before the old guest is fenced. If it cannot be written, nothing is fenced. Each later
     phase is written after it is reached and before the next step. If that write fails, the failover continues: a record
-    that is one phase behind only makes the next process more cautious.
+    that is one phase behind only makes the next process more cautious. FINISHED is the exception for a managed guest,
+    which can be relinquished for as long as that phase is not stored.
     """
 
     def __init__(self, records: OwnershipStore) -> None:
@@ -49,14 +50,24 @@ class FailoverLog:
         self.records.update(failover.uuid, lambda record: replace(record, failover=failover))
 
     def advance(self, uuid: str, phase: FailoverPhase, **more: Any) -> None:
-        """Store the new `phase`, and the values of other fields in `more`. An error is logged, not raised."""
+        """Store the new `phase`, and the values of other fields in `more`. An error is logged, not raised, except
+        for FINISHED: StateError and OwnershipError then mean that the guest must not run.
+        """
+        finishing = phase is FailoverPhase.FINISHED
 
         def advanced(record: Ownership) -> Ownership:
+            obsolete = record.cluster is not None and not (record.failover and record.failover.is_of(record))
+            if record.is_promotion_cancelled or obsolete:
+                if finishing:
+                    raise OwnershipError(f"The failover of {record.display_name} was cancelled. It is not started.")
+                return record
             return replace(record, failover=record.failover and replace(record.failover, phase=phase, **more))
 
         try:
             self.records.update(uuid, advanced)
         except StateError as error:
+            if finishing and self.records.load(uuid).cluster:
+                raise
             log.error("%s: Cannot store the failover phase %s. The failover continues. %s", uuid, phase, error)
 
     def clear(self, uuid: str) -> None:

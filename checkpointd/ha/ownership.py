@@ -9,6 +9,8 @@ whose acknowledged writes this host's copy contains, oldest first. A replica con
 
 A failover inherits the generation that it interrupts. The old host's volumes may have later writes, but output commit
 has kept those from every client.
+
+A guest of a cluster is *managed*. Its terms come from the records in etcd that this host adopts (cluster_record.py).
 """
 
 from __future__ import annotations
@@ -19,13 +21,16 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.ha.cluster_record import StoredRecord
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import GENERATIONS_MAX
+from checkpointd.util.errors import OwnershipError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from checkpointd.ha.cluster_record import HostId
 
 # Added to the term when an operator overrides the peer. The peer may take term n + 1 by a failover, so this is 2.
 OVERRIDE_TERM_STEP: Final = 2
@@ -45,6 +50,7 @@ class PeerAddress:
     host: str
     port: int = 0  # control port of its secondary; 0: it has only connected as a primary, and cannot be queried
     key: str = ""  # public key of its secondary, as `checkpointd keys show` prints it
+    bulk_port: int = 0  # of its secondary; only in a cluster, where the primary has no --secondary
 
 
 class VolumeContent(StrEnum):
@@ -74,10 +80,11 @@ class VolumeRecord:
 class FailoverPhase(StrEnum):
     """The steps of a failover, in order. A stored phase has begun, and may not have completed."""
 
-    FENCING = "fencing"  # fencing was requested; the old guest may still be running
+    FENCING = "fencing"  # fencing was requested, or a claim is stored; the old guest may still be running
     FEEDING = "feeding"  # the old guest is stopped; the new domain receives the rest of the last acked epoch
     SEALED = "sealed"  # the new domain has all of that epoch, and the toolstack completes the restore
     FINISHED = "finished"  # the guest may have run on this host
+    CANCELLED = "cancelled"  # in place of FINISHED: the guest has not run here, and is never started from the replica
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +101,7 @@ class FailoverRecord:
     proof: str = ""  # from FEEDING on: the evidence that the old guest has stopped, or that it was not fenced
     domid: int | None = None  # from SEALED on: the new domain's
     paused: bool = False  # from SEALED on: the new domain stays paused (promote-paused)
+    generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for relinquished()
 
     def is_of(self, record: Ownership) -> bool:
         """Return whether `record` holds the term of this failover. Then only this host may run the guest."""
@@ -141,6 +149,21 @@ class Ownership:
         """The path of each volume that the secondary has written, by the guest's name for the disk."""
         return {volume.disk: volume.path for volume in self.volumes if volume.content in REPLICAS}
 
+    @property
+    def cluster_term(self) -> int:
+        """The term of the adopted record; 0: the guest is not managed."""
+        return self.cluster.record.term if self.cluster else 0
+
+    @property
+    def never_ran(self) -> bool:
+        """Whether a failover has made this host the owner, and the guest has not run here since."""
+        failover = self.failover
+        return failover is not None and failover.is_of(self) and failover.phase is not FailoverPhase.FINISHED
+
+    @property
+    def is_promotion_cancelled(self) -> bool:
+        return self.failover is not None and self.failover.phase is FailoverPhase.CANCELLED
+
     # ------------------------------------------------------------ as the owner
 
     def started(self, domain: str, volumes: Iterable[VolumeRecord], *, inherit: bool) -> Ownership:
@@ -166,8 +189,14 @@ class Ownership:
         return self if term <= self.term else replace(self, term=term, promoted=False, failover=None)
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
-        """Return the record of a guest that continues or boots here without its peer. For `inherit` see started()."""
+        """Return the record of a guest that continues or boots here without its peer. For `inherit` see started().
+
+        For a managed guest this is an operator's override, whose term etcd does not have.
+        """
         record = self._next_generation(inherit=inherit).in_term(term)
+        if self.cluster:
+            forced = ClusterRecord(record.term, self.cluster.host, None, Cause.FORCED)
+            record = replace(record, cluster=StoredRecord(self.cluster.host, forced))
         domain = self.domain if self.owner is Side.LOCAL else ""  # a secondary's record names the peer's domain
         return replace(
             record, secondary=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, VolumeContent.GUEST)
@@ -204,7 +233,119 @@ class Ownership:
         """Return the record of a guest that continues here from its replica, whose disks are synced."""
         record = self._next_generation(inherit=True)
         volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
-        return replace(record, term=max(term, self.term), promoted=True, secondary=None, domain="", volumes=volumes)
+        failover = self.failover
+        if failover and not (self.promoted and self.term == term):  # otherwise this is a retry
+            failover = replace(failover, generations=self.generations)
+        record = replace(record, term=max(term, self.term), promoted=True, failover=failover)
+        return replace(record, secondary=None, domain="", volumes=volumes)
+
+    def promotion_cancelled(self) -> Ownership:
+        """Return the record of a failover whose guest is never to start from the replica. Raises OwnershipError if the
+        guest may have run here.
+        """
+        if self.failover is None or not self.never_ran:
+            raise OwnershipError(
+                f"The failover of {self.display_name} cannot be cancelled, because the guest may have run on this "
+                "host. Nothing was changed. Check `checkpointd status`."
+            )
+        return replace(self, failover=replace(self.failover, phase=FailoverPhase.CANCELLED))
+
+    def relinquished(self) -> Ownership:
+        """Return the record without a failover whose guest never_ran. The volumes are a replica again, which the former
+        owner may overwrite.
+        """
+        assert self.failover is not None, "the guest never ran"
+        volumes = self._relabel((VolumeContent.GUEST,), VolumeContent.REPLICA)
+        record = replace(self, owner=Side.PEER, promoted=False, failover=None, since=0.0, domain="")
+        return replace(record, generations=self.failover.generations, volumes=volumes)
+
+    # ------------------------------------------------------------ in a cluster
+
+    def adopted(self, host: HostId, record: ClusterRecord, peer: PeerAddress | None) -> Ownership:
+        """Return the record once this `host` has adopted `record`, in any role. Idempotent. `peer`: the standby if this
+        host is the owner, otherwise the owner. Raises OwnershipError for an obsolete record.
+
+        Naming this host as the owner does not make its copy bootable. That copy must also be known to be current.
+        """
+        stored = self.cluster
+        if stored and (stored.host, stored.record) == (host, record):
+            return replace(self, peer=peer or self.peer)
+        if stored and record.term <= stored.record.term:
+            raise OwnershipError(
+                f"Term {record.term} of {self.display_name} is not adopted, because this host is already in term "
+                f"{stored.record.term}. If etcd was restored, run `checkpointd cluster recover`."
+            )
+        new = self._as_owner(record) if record.owner == host else self._as_other_host(record)
+        return replace(new, term=record.term, peer=peer, cluster=StoredRecord(host, record))
+
+    def _as_owner(self, record: ClusterRecord) -> Ownership:
+        stored = self.cluster
+        if stored is None and self.owner is Side.LOCAL and self.secondary is Side.PEER:
+            raise OwnershipError(
+                f"{self.display_name} is not added to the cluster, because its secondary in a pair may have a replica. "
+                "Stop its primary while that secondary is running, or run `checkpointd standalone --force`."
+            )
+        if stored and stored.has_claim and self.failover and self.owner is not None:
+            failover = replace(self.failover, term=record.term, phase=FailoverPhase.FEEDING, proof="its claim has won")
+            return replace(self, failover=failover).failed_over(record.term)
+        if self.owner is Side.LOCAL:  # also by default, if the record was removed
+            current = stored is not None or self.term > 0 or record.cause is Cause.PROTECT
+        else:  # the volumes of a former owner have all writes, unless a session has overwritten them since
+            returned = record.cause in (Cause.RELINQUISH, Cause.FORCED)
+            current = returned and self.owner is Side.PEER and not self.replicas and bool(self.generations)
+        if current:
+            new = self._next_generation(inherit=True)
+        else:  # a replica still needs `failover --force`, which recovers its journal
+            new = self if self.replicas and self.owner is Side.PEER else self.restored()
+        return replace(new.in_term(record.term), promoted=False, failover=None, secondary=None)
+
+    def _as_other_host(self, record: ClusterRecord) -> Ownership:
+        # The guest may boot elsewhere from now on, so no replica stays final.
+        volumes = self._relabel(REPLICAS, VolumeContent.REPLICA)
+        new = self.relinquished() if self.never_ran else replace(self, volumes=volumes)
+        # The domain stays in the record, because the guest may be relinquished to this host.
+        return replace(
+            new.in_term(record.term),
+            owner=new.owner and Side.PEER,
+            secondary=None if new.secondary is Side.PEER else new.secondary,
+            promoted=False,
+            failover=None,
+        )
+
+    def with_intent(self, term: int) -> Ownership:
+        """Return the owner's record from the moment at which a swap to `term` may be sent. Raises OwnershipError unless
+        that is the next term.
+        """
+        if self.cluster is None or not self.cluster.is_owner or term != self.cluster_term + 1:
+            raise self._not_in_role("owner", term - 1)
+        return replace(self, cluster=replace(self.cluster, intent=term))
+
+    def claimed(self, term: int, epoch: int, boot_id: str = "") -> Ownership:
+        """Return the record of the standby of `term` that has stopped acknowledging, and has `epoch` on its volumes.
+        `boot_id`: see FailoverRecord. Raises OwnershipError unless this host is that standby.
+        """
+        if self.cluster is None or not self.cluster.is_standby or term != self.cluster_term or self.owner is None:
+            raise self._not_in_role("standby", term)
+        address = self.peer.host if self.peer else ""
+        failover = FailoverRecord(self.uuid, self.name, address, term + 1, epoch, FailoverPhase.FENCING, boot_id)
+        return replace(self, failover=failover, cluster=replace(self.cluster, intent=term + 1))
+
+    def unmanaged(self) -> Ownership:
+        """Return the record of a guest that has left the cluster. Idempotent. Raises OwnershipError while a claim or a
+        promotion is unresolved, because its swap may still be applied.
+        """
+        if self.cluster and (self.cluster.has_claim or self.never_ran):
+            raise OwnershipError(
+                f"{self.display_name} stays in the cluster, because a failover to this host is in progress. Retry when "
+                "`checkpointd status` shows its result."
+            )
+        return replace(self, cluster=None)
+
+    def _not_in_role(self, role: str, term: int) -> OwnershipError:
+        return OwnershipError(
+            f"This host is not the {role} of {self.display_name} in term {term}. Nothing was changed. Check "
+            "`checkpointd status`."
+        )
 
     # ------------------------------------------------------------ by an operator, or by accident
 

@@ -3,6 +3,7 @@
 Xen's hotplug scripts call admit() for each disk and network interface of a new domain, while libxl still keeps it
 paused. That covers `xl create`, `xl restore`, xendomains, libvirt and reboots. An embedded guest's host calls it too.
 This module collects the facts for the decision, which includes a query to the guest's secondary, and stores the result.
+A guest of a cluster also needs a permit (permits.py).
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.block import volume as volumes
 from checkpointd.block.tracking.change_log import modified_offline
-from checkpointd.ha import arbiter
+from checkpointd.daemon import paths
+from checkpointd.ha import arbiter, permits
 from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
 from checkpointd.util.domain_info import identity_of
@@ -36,8 +38,9 @@ REBOOT_TIMEOUT: Final = 20.0
 RETRY: Final = 0.1  # s between two queries; a primary needs a round trip to have a replica dropped
 RETRY_LATER: Final = 1.0  # s between two queries once a reboot is reported as blocked
 
-# Refusals that end without an operator: the secondary drops the replica of a domain that has ended, or comes back.
-_TRANSIENT: Final = (RefusalCode.REPLICA, RefusalCode.PEER_UNREACHABLE)
+# Refusals that end without an operator: the secondary drops the replica of a domain that has ended, or comes back,
+# or the agent adopts the next record.
+_TRANSIENT: Final = (RefusalCode.REPLICA, RefusalCode.PEER_UNREACHABLE, RefusalCode.LATER_TERM)
 
 
 def admit(
@@ -51,13 +54,14 @@ def admit(
     exclusive: bool = True,
     patience: float = 0.0,
     prepare: Callable[[], object] = lambda: None,
+    run_dir: Path | None = None,
 ) -> None:
     """Permit a domain to run with these volumes, by the guest's names for them, and store that it begins a generation.
     Call it again for each further device of the domain.
 
     `domain`: its identity_of(). `incoming`: see arbiter.Start. `exclusive`: refuse a volume that is in use.
     `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
-    grows the volumes; it is called only if the guest may start.
+    grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; None: the configured one.
 
     Raises OwnershipError, VolumeError or StateError, and then no record of this guest has changed.
     """
@@ -68,7 +72,7 @@ def admit(
     deadline = time.monotonic() + patience
     while True:
         record = replace(records.load(uuid), name=name)
-        refusal = check(records, record, start)
+        refusal = check(records, record, start, run_dir)
         if refusal is None:
             break
         if refusal.code not in _TRANSIENT or time.monotonic() >= deadline:
@@ -85,7 +89,7 @@ def admit(
 
     def started(current: Ownership) -> Ownership:
         # Again under the record's lock: a session of the secondary may have begun since.
-        if refusal := arbiter.may_start(replace(current, name=name), start, None):
+        if refusal := _check_locally(records, replace(current, name=name), start, run_dir):
             raise OwnershipError(str(refusal))
         new = _started(current, name, start, trusted=True)
         if incoming or current.domain == domain:
@@ -98,22 +102,39 @@ def admit(
     records.update(uuid, started)
 
 
-def check(records: OwnershipStore, record: Ownership, start: StartAttempt) -> Problem | None:
+def check(
+    records: OwnershipStore, record: Ownership, start: StartAttempt, run_dir: Path | None = None
+) -> Problem | None:
     """Return why the guest may not start; None: it may. Queries the peer if necessary, and changes nothing."""
-    refusal = arbiter.may_start(record, start, None)
+    refusal = _check_locally(records, record, start, run_dir)
     if refusal is None and arbiter.must_query_peer(record, start):
         return arbiter.may_start(record, start, query_peer(records, record))
     return refusal
 
 
+def _check_locally(
+    records: OwnershipStore, record: Ownership, start: StartAttempt, run_dir: Path | None
+) -> Problem | None:
+    refusal = arbiter.may_start(record, start, None)
+    # The domain of a failover needs no permit: its record proves that no other host can run the guest.
+    if refusal or record.cluster is None or start.incoming:
+        return refusal
+    return None if permits.is_permitted(records, run_dir or paths.run_dir(), record) else arbiter.no_permit(record)
+
+
 def wait(
-    records: OwnershipStore, uuid: str, report: Callable[[str], object], stopped: Callable[[], bool] = lambda: False
+    records: OwnershipStore,
+    uuid: str,
+    report: Callable[[str], object],
+    stopped: Callable[[], bool] = lambda: False,
+    *,
+    run_dir: Path | None = None,
 ) -> None:
     """Wait until a guest that reboots would be admitted, or until `stopped` returns True. `report` gets the reason once
     the wait has taken REBOOT_TIMEOUT. Raises OwnershipError if only an operator can resolve it, and StateError.
     """
     report_at, reported = time.monotonic() + REBOOT_TIMEOUT, None
-    while not stopped() and (refusal := check(records, records.load(uuid), StartAttempt(""))):
+    while not stopped() and (refusal := check(records, records.load(uuid), StartAttempt(""), run_dir)):
         if refusal.code not in _TRANSIENT:
             raise OwnershipError(str(refusal))
         if time.monotonic() >= report_at and refusal != reported:
@@ -175,7 +196,7 @@ def query_peer(
         keys = KeyStore(records.state_dir / "keys")
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
         with one_shot_client.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
-            message = StartRequest(record.uuid, record.generations, domain, discarded)
+            message = StartRequest(record.uuid, record.generations, domain, discarded, record.cluster_term)
             return connection.request(message, StartReply, REPLY_TIMEOUT).objection
     except (CheckpointdError, ValueError) as error:
         return _unreachable(f"The query to {peer.host} has failed ({error}).")
@@ -263,7 +284,7 @@ def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) ->
     """
 
     def without(other: Ownership) -> Ownership:
-        if refusal := check(records, other, StartAttempt("")):
+        if refusal := arbiter.no_permit(other) if other.cluster else check(records, other, StartAttempt("")):
             raise VolumeError(
                 f"{probe.path} belongs to the guest with the UUID {other.uuid}. (If that is the same guest, its "
                 f"configuration needs `uuid`.) {refusal}"

@@ -115,7 +115,9 @@ class OwnershipStore:
             with self._locked(path):
                 old = self.load(uuid)
                 new = change(old)
-                if not (old.term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
+                # The terms of a cluster are unrelated to those that this host has seen in a pair.
+                first_term = 0 if new.cluster and not old.cluster else old.term
+                if not (first_term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
                     raise StateError(
                         f"Cannot change {path} from term {old.term}, epoch {old.next_epoch} to term {new.term}, epoch "
                         f"{new.next_epoch}: terms and epoch numbers must never be reused. Report this as a bug, with "

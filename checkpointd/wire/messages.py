@@ -160,6 +160,7 @@ class Hello:
     first_epoch: Positive  # the first epoch that this session will send
     resume: bool  # the secondary has already accepted this session
     generations: _Generations = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
+    managed: bool = False  # the guest belongs to a cluster, and `term` is that of a record in etcd
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
         return f"Hello({self.info.uuid}, session={self.session:#x}, term={self.term})"
@@ -256,6 +257,7 @@ class StartRequest:
     generations: _Generations  # of the sender's copy
     domain: _DomainIdentity = ""  # identity_of() that copy's domain; "": it does not run
     discarded: bool = False  # an operator has discarded that copy, which resolves a split brain
+    term: Count = 0  # the sender's term in the cluster; 0: the guest is in a pair
 
 
 # -------------------------------------------------------------------- from the secondary

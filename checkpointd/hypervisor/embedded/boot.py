@@ -120,8 +120,11 @@ def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
     """Check the start gate, as Xen's hotplug scripts do, and create the guest's disk if it is missing."""
     namespace = Path(guest.namespace)
     records = OwnershipStore(Path(guest.state_dir) if guest.state_dir else paths.state_dir(), namespace.name)
+    run_dir = namespace.parents[1]  # see namespace_directory()
     if guest.rebooting:
-        start_gate.wait(records, info.uuid, lambda text: sys.stderr.write(f"checkpointd guest: {text}\n"))
+        start_gate.wait(
+            records, info.uuid, lambda text: sys.stderr.write(f"checkpointd guest: {text}\n"), run_dir=run_dir
+        )
     disks = {volume.NAME: volume.path_of(namespace, info.uuid)} if guest.disk else {}
     prepare = guest.disk and not guest.rebooting  # a reboot keeps the disk's size, even if its file has grown
     start_gate.admit(
@@ -131,6 +134,7 @@ def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
         identity_of(info),
         disks,
         prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk) if prepare else None,
+        run_dir=run_dir,
     )
 
 

@@ -168,7 +168,7 @@ def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, cop
         each.close()
     until(released, "the release of its volumes")
     report = ownership_overrides.promote_disks(
-        ownership_overrides.find(lab.directory, GUEST.uuid, None, lambda _: True)
+        ownership_overrides.find(lab.directory, GUEST.uuid, None, lambda _: True), lab.directory
     )
     assert "the disks of epoch 2," in report.data
     assert volume(lab) == X

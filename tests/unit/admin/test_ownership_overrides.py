@@ -173,7 +173,7 @@ def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
 ) -> None:
     host.stand_by()
     with pytest.raises(StateError):
-        ownership_overrides.promote_disks(host.guest)  # no copy was ever completed
+        ownership_overrides.promote_disks(host.guest, host.state_dir)  # no copy was ever completed
     with host.replica() as store:
         store.admit([WRITE])
         store.commit(EpochId(1, 2))
@@ -184,10 +184,10 @@ def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
     with monkeypatch.context() as full:
         full.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
         with pytest.raises(StateError, match="No space left"):
-            ownership_overrides.promote_disks(host.guest)
+            ownership_overrides.promote_disks(host.guest, host.state_dir)
     with pytest.raises(OwnershipError, match="is the secondary of web"):
         host.boot()
-    assert "the disks of epoch 2, as of" in ownership_overrides.promote_disks(host.guest).data
+    assert "the disks of epoch 2, as of" in ownership_overrides.promote_disks(host.guest, host.state_dir).data
     assert host.image.read_bytes()[4096:8192] == b"x" * 4096
     host.boot()
 
@@ -197,7 +197,7 @@ def test_promote_disks_inherits_only_from_a_final_replica(host: OwnedHost, *, fi
     host.stand_by()
     with host.replica(WRITE):
         host.change(lambda old: old.without_replica(final=final))
-    report = ownership_overrides.promote_disks(host.guest)
+    report = ownership_overrides.promote_disks(host.guest, host.state_dir)
     assert (host.record.owner, host.record.term) == (Side.LOCAL, 1 + OVERRIDE_TERM_STEP)
     assert ("first" in host.record.generations) == final
     assert ("checkpointd discard" in report.result) == ("also acknowledged ones" in report.data) == (not final)
@@ -211,10 +211,10 @@ def test_promote_disks_other_volume_is_refused_until_the_right_one_is_back(host:
     right = host.image if in_place else host.image.rename(host.state_dir / "right.img")
     host.image.write_bytes(bytes(SIZE))
     with pytest.raises(StateError if in_place else VolumeError, match="the right volume back"):
-        ownership_overrides.promote_disks(host.guest)
+        ownership_overrides.promote_disks(host.guest, host.state_dir)
     assert host.record == before
     right.rename(host.image).write_bytes(data)
-    assert "epoch 1" in ownership_overrides.promote_disks(host.guest).data
+    assert "epoch 1" in ownership_overrides.promote_disks(host.guest, host.state_dir).data
 
 
 @pytest.mark.parametrize("in_place", [False, True])
@@ -228,7 +228,7 @@ def test_promote_disks_other_volume_names_commands_that_boot_from_it(
         host.image.rename(host.state_dir / "right.img")
     host.image.write_bytes(b"backup".ljust(SIZE, b"."))
     with pytest.raises((StateError, VolumeError), match="discard web`, then `checkpointd standalone web --force`"):
-        ownership_overrides.promote_disks(host.guest)
+        ownership_overrides.promote_disks(host.guest, host.state_dir)
     ownership_overrides.discard(host.guest)
     assert "that the disks here are current or consistent" in standalone(host).unverified[-1]
     host.boot()
@@ -247,7 +247,7 @@ def test_promote_disks_holds_the_volumes_until_the_record_has_changed(
         return update(*arguments)
 
     monkeypatch.setattr(host.records, "update", checked)
-    ownership_overrides.promote_disks(host.guest)
+    ownership_overrides.promote_disks(host.guest, host.state_dir)
     assert host.record.owner is Side.LOCAL
 
 

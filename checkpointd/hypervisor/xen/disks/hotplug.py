@@ -68,7 +68,7 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
                 "then start the guest again."
             )
         # A device left by the guest's previous domain does not count as a user of the volume: it is removed below.
-        _admit(records, domid, uuid, name, {disk: Path(target)}, exclusive=not _exists(device))
+        _admit(records, run_dir, domid, uuid, name, {disk: Path(target)}, exclusive=not _exists(device))
         change_log = ChangeLog(state_dir, uuid, disk)
         if stays:
             _grow(uuid, run_dir)
@@ -92,17 +92,24 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
     _run("xenstore-write", *(arg for key, value in nodes.items() for arg in (f"{backend}/{key}", value)))
 
 
-def admit_vif(backend: str, state_dir: Path) -> None:
+def admit_vif(backend: str, state_dir: Path, run_dir: Path | None = None) -> None:
     """Run the start gate when a guest gets a network interface, which covers guests without disks. `backend`
     is the interface's node in xenstore: "backend/vif/4/0". Raises OwnershipError and HypervisorError.
     """
     domid = int(backend.split("/")[2])
     vm, name = _run("xenstore-read", f"/local/domain/{domid}/vm", f"/local/domain/{domid}/name")
-    _admit(OwnershipStore(state_dir), domid, vm.removeprefix("/vm/"), name, {})
+    _admit(OwnershipStore(state_dir), run_dir, domid, vm.removeprefix("/vm/"), name, {})
 
 
 def _admit(
-    records: OwnershipStore, domid: int, uuid: str, name: str, disks: dict[str, Path], *, exclusive: bool = True
+    records: OwnershipStore,
+    run_dir: Path | None,
+    domid: int,
+    uuid: str,
+    name: str,
+    disks: dict[str, Path],
+    *,
+    exclusive: bool = True,
 ) -> None:
     domain = domain_identity(HostIdentity(machine_boot(), 0, 0), domid)
     start_gate.admit(
@@ -113,6 +120,7 @@ def _admit(
         disks,
         incoming=name.endswith(_INCOMING),
         exclusive=exclusive,
+        run_dir=run_dir,
         # xl may recreate a rebooting guest before its primary has invalidated the old replica.
         patience=start_gate.REBOOT_TIMEOUT if has_primary(records.state_dir, uuid) else 0.0,
     )
