@@ -77,7 +77,7 @@ class Checkpointer:
             self._memory.mappings.set_replica_pages(known.digests)
 
     def checkpoint(self, step: e.Checkpoint) -> e.PrimaryEvent:
-        """Suspend the guest, capture the epoch's final part, and resume the guest."""
+        """Suspend the guest, capture the epoch's final part, and resume the guest unless `step.keep_suspended`."""
         if refusal := self._reserve_epoch(step.epoch):
             return refusal
         failpoints.point("primary.before-pause")
@@ -93,7 +93,7 @@ class Checkpointer:
                 return e.StageFailed(f"cannot buffer the guest's output: {error}")
         self.pauses += 1
         self.pausing = True
-        outcome = self._memory.take(step.arena, disks + tables, timeout_ns=step.timeout_ns)
+        outcome = self._memory.take(step.arena, disks + tables, stay=step.keep_suspended, timeout_ns=step.timeout_ns)
         self.pausing = False
         self._stats.paused(outcome)
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
@@ -110,15 +110,23 @@ class Checkpointer:
             return failure
         writes = self._take_writes(step.arena, outcome.closed[0] if disks else None, step.epoch)
         if isinstance(writes, e.PrimaryEvent):
+            if step.keep_suspended:
+                self.resume()
             if starts_buffering:
                 output.unplug()
             return writes
         failpoints.point("primary.after-pause")
+        if step.keep_suspended:
+            failpoints.point("primary.after-last-epoch")
         self._stats.staged(step.epoch)
         if closed is not None:
             self._stats.closed(closed)
         pages = outcome.pages + outcome.zeros + outcome.gone
         return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.downtime_ns, writes=writes)
+
+    def resume(self) -> None:
+        """Resume the guest if a checkpoint has left it suspended. Raises HypervisorError."""
+        self._memory.resume()
 
     def precopy(self, step: e.Precopy) -> e.PrimaryEvent:
         """Capture dirty pages and disk writes while the guest runs."""

@@ -21,6 +21,7 @@ from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.primary.machine.exit_status import NextAction
+from checkpointd.util import failpoints
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import (
     DomainBusyError,
@@ -53,6 +54,7 @@ REBOOT_TIMEOUT = 60.0  # s; time for the toolstack to create the new domain afte
 # s; the same if it is unknown whether the guest reboots. xl destroys the domain, sleeps for 2 s, and creates it again.
 RECREATE_TIMEOUT = 10.0
 REBOOT_POLL = 0.05  # s; there is no event to wait for
+DESTROY_TIMEOUT = 10.0  # s; time for a destroyed domain to release its volumes
 
 SHUTDOWN_EFFECT = "the secondary invalidates its replica, then the guest continues unprotected"  # logged on a signal
 
@@ -84,7 +86,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             else:
                 log.log(logging.ERROR if status.exit_code else logging.INFO, "%s", status.reason)
             _store_exit(records, info, status)
-            if status.failed_over:  # skip the toolstack's actions: nothing may be started here
+            if status.failed_over or status.switched_over:  # skip the toolstack's actions: nothing may be started here
                 return status.exit_code
             if status.guest is EndReason.REBOOT:
                 start_gate.wait(records, info.uuid, log.error, lambda: stop.requested)
@@ -238,6 +240,7 @@ def _protect(
         stack.callback(domain.close)
         before = records.load(info.uuid)
         replicated = before.secondary is Side.PEER  # an earlier engine did not shut down cleanly
+        handed_over = before.handed_over if before.domain == identity_of(info) else 0
         if replicated and before.domain != identity_of(info):
             # This domain has bypassed the start gate, and the secondary may still promote an earlier one. Buffer output
             # until the secondary reports that it has no replica.
@@ -253,10 +256,12 @@ def _protect(
                 f"`checkpointd standalone {info.name} --force`. Then retry."
             )
         volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
-        record = records.update(
-            info.uuid,
-            lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(secondary, domain.info.disks),
-        )
+        record = before
+        if not handed_over:  # otherwise the secondary may continue the record's generation, so it must not change
+            record = records.update(
+                info.uuid,
+                lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(secondary, domain.info.disks),
+            )
         if unprotected:
             domain.output.unplug()
         epochs = EpochAllocator(records, info.uuid)
@@ -270,6 +275,8 @@ def _protect(
             replicated=replicated,
             unprotected=unprotected,
             generations=record.generations,
+            handed_over=handed_over,
+            store_handover=lambda epoch: records.update(info.uuid, lambda old: replace(old, handed_over=epoch)),
             reserve=epochs.reserve,
             control=lambda deliver, fatal: ControlLink(
                 context,
@@ -293,7 +300,24 @@ def _protect(
                     records.update(info.uuid, lambda old: replace(old, conflict=None))
 
         service.on_progress = on_progress
-        return _run_engine(stack, options, info, service, metrics, stop, changed)
+        status = _run_engine(stack, options, info, service, metrics, stop, changed)
+        if status.switched_over:
+            _destroy_obsolete(hypervisor, domain)
+        return status
+
+
+def _destroy_obsolete(hypervisor: Hypervisor, domain: Domain) -> None:
+    """Destroy the paused domain of a guest that runs on the secondary. The record changes only afterwards, so that the
+    next engine repeats this if it is interrupted. Raises HypervisorError.
+    """
+    info = domain.info
+    failpoints.point("primary.before-destroy")
+    if domain.ended() is None:
+        hypervisor.destroy(info)
+    deadline = time.monotonic() + DESTROY_TIMEOUT
+    while any(each.domid == info.domid for each in hypervisor.domains()) and time.monotonic() < deadline:
+        time.sleep(REBOOT_POLL)
+    failpoints.point("primary.after-destroy")
 
 
 def _run_engine(
@@ -324,10 +348,15 @@ def _run_engine(
         domid=info.domid,
         metrics=metrics.text,
         ready=engine.not_ready,
-        commands={"status": engine.status, "standalone": engine.standalone, "resize": engine.resize},
+        commands={
+            "status": engine.status,
+            "standalone": engine.standalone,
+            "resize": engine.resize,
+            "switchover": engine.switchover,
+        },
     )
     stop.serving(engine.stop)
-    systemd.notify(systemd.READY, systemd.status("connecting"))
+    systemd.notify(systemd.READY, systemd.status(engine.status().state))
     try:
         return engine.run()
     except Exception as error:

@@ -130,6 +130,14 @@ class SecondaryPeer:
                 return e.InvalidatedReceived()
             case messages.ShutdownRequest():
                 return e.PeerShutdownRequested()
+            case messages.SwitchoverReply(problem):
+                return e.SwitchoverAnswered(problem)
+            case messages.HandoverReply(messages.HandoverOutcome.RUNNING):
+                return e.HandoverCompleted()
+            case messages.HandoverReply(messages.HandoverOutcome.DECLINED, problem):
+                return e.HandoverDeclined(problem)
+            case messages.HandoverReply(_, problem):
+                return e.HandoverPending(problem)
             case messages.HeartbeatAck():
                 self._synced(received.message.synced_epoch)
                 return e.ReplicaDropped() if received.replica_dropped else None

@@ -34,7 +34,7 @@ from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.triggers import TriggerThread
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, FenceError, NativeError
+from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
 from checkpointd.wire import messages
 
 if TYPE_CHECKING:
@@ -84,6 +84,8 @@ class PrimaryService:
         replicated: bool,
         unprotected: Problem | None = None,
         generations: tuple[str, ...] = (),
+        handed_over: int = 0,
+        store_handover: Callable[[int], object],
         reserve: Callable[[int], None],
         control: Callable[[Callable[[messages.Message], None], Callable[[BaseException], None]], ControlLink],
         bulk: Callable[[ControlLink], BulkLink],
@@ -94,11 +96,13 @@ class PrimaryService:
         """`term`, `replicated`, `unprotected`: see PrimaryMachine. `first_epoch`: above every epoch number used before.
         `generations`: see Hello. `reserve`: see Checkpointer. `watch`, `introduce`: see SecondaryPeer. `control`
         creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the bulk
-        link.
+        link. `handed_over`: see Ownership. `store_handover` stores a new value of it durably, or raises StateError.
         """
         self._options = options
         self._domain = domain
         self._term = term
+        self._store_handover = store_handover
+        self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
         self._events: queue.SimpleQueue[
             e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | BaseException
@@ -121,6 +125,7 @@ class PrimaryService:
             replicated=replicated,
             unprotected=unprotected,
             term=term,
+            handed_over=handed_over,
         )
         metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
@@ -181,6 +186,18 @@ class PrimaryService:
         """Stop like stop(), so that the guest's disks can be grown before protection restarts."""
         self._events.put(e.StopRequested(resize=True))
 
+    def switchover(self) -> None:
+        """Start to move the guest to the secondary's host, unless that is in progress. status() shows the progress.
+        Raises OwnershipError if the guest is not protected.
+        """
+        machine = self._machine
+        if machine.switching:
+            return
+        if machine.state is not PrimaryState.PROTECTED:
+            raise OwnershipError(f"Nothing was changed. {problems.not_protected(machine.state)}")
+        self._switchover_requested = True
+        self._events.put(e.SwitchoverRequested())
+
     def standalone(self, guest: str) -> int:
         """Apply the operator's confirmation that the secondary's host is powered off. run() returns, and another engine
         protects the guest in a later term.
@@ -200,12 +217,17 @@ class PrimaryService:
                 f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was "
                 "changed. Run `checkpointd status` on both hosts. To end the protection, stop the primary."
             )
-        self._events.put(e.PeerFenced(self._term + OVERRIDE_TERM_STEP, last_contact_ns))
+        later_term = self._term + OVERRIDE_TERM_STEP
+        if self._machine.state is PrimaryState.HANDED_OVER:
+            self._events.put(e.HandoverOverridden(later_term))
+        else:
+            self._events.put(e.PeerFenced(later_term, last_contact_ns))
         return age_ns if last_contact_ns else 0
 
     def status(self) -> PrimaryStatus:
         """Return the state and the statistics of protection. Thread-safe."""
         machine, ack, options, info = self._machine, self._peer.heartbeat_ack, self._options, self._domain.info
+        switching = self._switchover_requested or machine.switching  # first: a result is set before this is cleared
         state, since = self._state_and_start()
         status = PrimaryStatus(
             uuid=info.uuid,
@@ -227,7 +249,9 @@ class PrimaryService:
             sent_bytes=self._sender.sent_bytes,
             staged_bytes=self._sender.staged_bytes,
             output_buffering=machine.output.buffering,
-            confirmable=machine.awaits_peer,
+            confirmable=machine.awaits_peer or state is PrimaryState.HANDED_OVER,
+            switching=switching,
+            switchover_problem=machine.switchover_problem,
             on_peer_loss=options.on_peer_loss,
             peer_fence_command=options.peer_fence_command[0] if options.peer_fence_command else None,
             secondary=str(options.secondary),
@@ -281,6 +305,9 @@ class PrimaryService:
             write_report=write_report,
         )
         try:
+            if self._machine.state is PrimaryState.HANDED_OVER:
+                self._domain.isolate()  # the earlier engine may have died before it did
+                self._metrics.state(str(self._machine.state))
             self._sender.start()
             self._control.start()
             if self._triggers is not None:
@@ -350,6 +377,8 @@ class PrimaryService:
                 assert result is None, "an instruction with an immediate result must be the last of its batch"
                 self._progress += 1  # each instruction gets the watchdog's full timeout
                 result = self._execute(step)
+        if isinstance(event, e.SwitchoverRequested):
+            self._switchover_requested = False
         if self._machine.state is not before:
             self._publish_state(before)
 
@@ -361,7 +390,8 @@ class PrimaryService:
         self._entered = (state, since)
         if self.on_state:
             text, code = (reason.message, reason.code) if reason else ("", None)
-            self.on_state(StateChange("primary", info.name, info.uuid, before, state, text, since, code=code))
+            change = StateChange("primary", info.name, info.uuid, before, state, text, since, code=code)
+            self.on_state(replace(change, duration_ns=self._exit_status.pause_ns if self._exit_status else None))
         if state is PrimaryState.PROTECTED:
             self._memory.known = None
 
@@ -388,7 +418,7 @@ class PrimaryService:
                 self._stats.acked(epoch)
             case e.ReleaseOutput(closed):
                 failpoints.point("primary.before-release")
-                self._release(lambda: self._domain.output.release(closed))
+                self._unless_ended(lambda: self._domain.output.release(closed))
                 self._stats.released(closed)
                 failpoints.point("primary.after-release")
             case e.DiscardInFlight():
@@ -425,6 +455,24 @@ class PrimaryService:
                 self._fencer.start()
             case e.PauseGuest():
                 self._domain.pause()
+            case e.SendSwitchoverRequest():
+                self._control.send(messages.SwitchoverRequest())
+            case e.ResumeGuest():
+                self._unless_ended(self._checkpointer.resume)
+            case e.StoreHandover(epoch):
+                return self._hand_over(epoch)
+            case e.SendHandover(epoch):
+                self._control.send(messages.Handover(epoch, self._domain.info.uuid))
+                failpoints.point("primary.after-handover")
+            case e.UnpauseGuest() if self._domain.ended() is None:
+                self._checkpointer.resume()
+                self._domain.unpause()
+                failpoints.point("primary.after-unpause")
+            case e.ClearHandover():
+                self._store_handover(0)
+            case e.SwitchoverFailed(problem):
+                log.error("%s", problem)
+                self._metrics.switchover_failed()
             case e.Warn(problem):
                 log.warning("%s", problem)
             case e.Alarm(problem):
@@ -436,6 +484,17 @@ class PrimaryService:
                 self._exit_status = replace(status, guest=self._domain.ended())
         return None
 
+    def _hand_over(self, epoch: int) -> e.PrimaryEvent:
+        try:
+            failpoints.point("primary.before-handover")
+            self._store_handover(epoch)
+        except (StateError, failpoints.InjectedFault) as error:
+            return e.HandoverNotStored(problems.handover_not_stored(str(error)))
+        failpoints.point("primary.handover-stored")
+        self._unless_ended(self._domain.isolate)
+        failpoints.point("primary.guest-isolated")
+        return e.HandoverStored(epoch)
+
     def _on_checksums(self, answer: messages.RegionsReply) -> None:
         assert self._comparer is not None, "only the comparer requests checksums"
         self._comparer.on_remote(answer, self._peer.session.key)
@@ -443,17 +502,17 @@ class PrimaryService:
     def _unplug(self, reason: Problem) -> None:
         ended = self._domain.ended() is not None
         log.log(logging.INFO if ended else logging.WARNING, "Output buffering has ended. %s", reason.message)
-        self._release(self._domain.output.unplug)
+        self._unless_ended(self._domain.output.unplug)
         self._stats.unplugged()
 
-    def _release(self, release: Callable[[], None]) -> None:
-        """Release buffered output. Errors are ignored if the guest has ended, because its host may be gone too."""
+    def _unless_ended(self, action: Callable[[], None]) -> None:
+        """Act on the guest or its output. Errors are ignored if the guest has ended, because its host may be gone."""
         try:
-            release()
+            action()
         except CheckpointdError as error:
             if self._domain.ended() is None:
                 raise
-            log.debug("Cannot release the guest's last output: %s", error)
+            log.debug("The guest has ended: %s", error)
 
     def _send_hello(self, *, resume: bool = False) -> None:
         self._control.hello(self._peer.hello(self._machine.scheduler.interval.ns, self._machine.epoch, resume=resume))
@@ -471,7 +530,7 @@ class PrimaryService:
         machine = self._machine
         self._control.progress(machine.epoch, _PHASES[machine.state], self._progress)
         now = time.monotonic()
-        if now - self._maintained_at >= MAINTENANCE_INTERVAL:
+        if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
             self._maintained_at = now
             if event := self._checkpointer.maintain():
                 self._handle(event)

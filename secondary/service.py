@@ -27,7 +27,7 @@ from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.fencer import create_fence, fence_scope
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine import SecondaryState, handover
 from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
@@ -35,6 +35,7 @@ from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError, StateError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, uptime_ns
 from checkpointd.wire import messages
 from checkpointd.wire.server import ReplicationServer
@@ -255,6 +256,8 @@ class SecondaryService:
             self._on_check_request(peer, header, message)
         elif isinstance(message, messages.StartRequest):
             self._on_start_request(peer, header, message)
+        elif isinstance(message, messages.Handover):
+            self._on_handover(peer, header, message.uuid)
         elif driver := self._driver_of(peer, header):
             driver.on_control(peer, message)
         elif isinstance(message, messages.EngineLost) and (refused := self._supervisor_refusal(message.uuid, header)):
@@ -310,6 +313,19 @@ class SecondaryService:
             driver.store_conflict(None, send)
         else:
             send()
+
+    def _on_handover(self, peer: Peer, header: Header, uuid: str) -> None:
+        """Without a reply, the primary keeps its guest paused and repeats the message."""
+        driver = self._drivers.get(uuid)
+        if driver is not None and driver.on_handover(peer, header):
+            return
+        try:
+            record = self._records.load(uuid)
+        except StateError as error:
+            reply = messages.HandoverReply(messages.HandoverOutcome.PENDING, Problem("record-unreadable", str(error)))
+        else:
+            reply = handover.from_record(record, header.term, guest_here=self._runs_other_domain(uuid, quiet=True))
+        self._server.send(peer, reply, session=header.session, term=header.term)
 
     def _supervisor_refusal(self, uuid: str, header: Header) -> messages.Refused | None:
         if (driver := self._drivers.get(uuid)) is None:

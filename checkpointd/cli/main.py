@@ -29,6 +29,7 @@ COMMANDS = {
     "status": "show the daemons and guests on this host",
     "history": "show the state changes of the guests on this host",
     "runbook": "show what to do about a state, problem code, alert or exit code",
+    "switchover": "move a running guest to its standby host, with its disks and connections",
     "failover": "start a guest from its replica on this host, without fencing",
     "standalone": "let a guest continue or boot on this host without its peer",
     "discard": "resolve a split brain: discard this host's copy of a guest",

@@ -47,6 +47,7 @@ class StateChange:
     time: float = field(default_factory=time.time)  # Unix time of the change
     recorded: bool = True  # False for a repetition, such as fencing that fails every second
     code: str | None = None  # the stable code of the reason
+    duration_ns: int | None = None  # how long the failover or switchover took that this event completes
 
     @property
     def name(self) -> str:

@@ -200,6 +200,20 @@ def each(metric: MetricT, values: Sequence[str]) -> dict[str, MetricT]:
 
 # Buckets in seconds for output delay: a fraction of the interval, or much longer if the secondary is lost.
 DELAY_SECONDS = (*SECONDS[6:], 5.0, 10.0, 30.0, 60.0, 300.0)
+FAILOVER_SECONDS = (
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.0,
+    4.0,
+    8.0,
+    15.0,
+    30.0,
+    60.0,
+    300.0,
+)  # from a switchover to a slow fence
 PAGES = tuple(4.0**power for power in range(11))  # buckets in pages: from one page to 4 GiB
 
 PHASES = ("suspend", "harvest", "stage", "context", "audit", "devices", "output", "resume")
@@ -315,6 +329,9 @@ class PrimaryMetrics(GuestMetrics):
         )
         self._dropped_of: dict[str, CounterMirror] = {}  # by interface; created on first use
         self._released = CounterMirror(self._counter("output_released_packets", "Packets released."))
+        self._switchover_failures = self._counter(
+            "switchover_failures", "Switchovers that left the guest on this host."
+        )
         self.state(states[0])
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
@@ -351,6 +368,9 @@ class PrimaryMetrics(GuestMetrics):
     def abandoned(self) -> None:
         """Count a staged epoch that will never be acked, because its session is gone."""
         self._epochs["abandoned"].inc()
+
+    def switchover_failed(self) -> None:
+        self._switchover_failures.inc()
 
     def sent_bytes(self, staged: int, sent: int) -> None:
         """Count the bytes of an epoch before (`staged`) and after (`sent`) compression."""
@@ -476,6 +496,13 @@ class ReplicaMetrics(GuestMetrics):
         )
         self._split_brain = self._gauge("split_brain", "1 if a primary was rejected because both copies have changed.")
         self._failovers = each(self._counter("failovers", "Failovers, by cause.", "reason"), FAILOVER_REASONS)
+        self._failover_duration = self._seconds(
+            "failover_duration", "Time from the primary's last message until the guest ran here.", FAILOVER_SECONDS
+        )
+        self._switchovers = self._counter("switchovers", "Switchovers to this host.")
+        self._switchover_duration = self._seconds(
+            "switchover_duration", "Time from the primary's handover until the guest ran here.", FAILOVER_SECONDS
+        )
         self._fences = each(self._counter("fence_attempts", "Fencing attempts, by result.", "result"), FENCE_RESULTS)
         self._delta_rejected = self._counter(
             "delta_parts_rejected", "Parts whose delta base did not match, and that were requested uncompressed."
@@ -529,9 +556,15 @@ class ReplicaMetrics(GuestMetrics):
         """Call `unresolved` at each scrape. It returns whether the guest's record has a split brain."""
         self._split_brain.set_function(unresolved)
 
-    def failover(self, reason: str) -> None:
-        """Count a failover. `reason` is one of FAILOVER_REASONS."""
+    def failover(self, reason: str, nanoseconds: int | None = None) -> None:
+        """Count a failover. `reason` is one of FAILOVER_REASONS. `nanoseconds`: its duration; None: not known."""
         self._failovers[reason].inc()
+        if nanoseconds is not None:
+            self._failover_duration.observe(nanoseconds / NS)
+
+    def switchover(self, nanoseconds: int) -> None:
+        self._switchovers.inc()
+        self._switchover_duration.observe(nanoseconds / NS)
 
     def fence_attempt(self, fenced: bool) -> None:
         self._fences["fenced" if fenced else "failed"].inc()

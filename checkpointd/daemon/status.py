@@ -105,6 +105,8 @@ class PrimaryStatus(GuestStatus):
     peer_fence_command: str | None = None  # the program of `--peer-fence-command`
     secondary: str = ""  # `--secondary`
     secondary_volumes: Mapping[str, int] = field(default_factory=dict)  # size of each volume open on the secondary
+    switching: bool = False  # whether a switchover is in progress
+    switchover_problem: Problem | None = None  # why the last switchover has failed; null if it has not
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated
 
 
@@ -141,6 +143,7 @@ class ReplicaStatus(GuestStatus):
     """A guest on its secondary."""
 
     session: str | None = None  # identifies the primary's session
+    handover: bool = False  # whether the primary has handed the guest over at the replica's epoch
     uncommitted: int = 0  # acknowledged epochs that are not in the replica yet
     last_heartbeat_age_ns: int | None = None  # time since the last message from the primary
     stalls: int = 0  # how often the secondary itself stalled, and so could not measure the peer timeout

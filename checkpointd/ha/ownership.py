@@ -133,6 +133,7 @@ class Ownership:
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
+    handed_over: int = 0  # the last epoch of a switchover, from which the peer may have started `domain`; 0: none
     cluster: StoredRecord | None = None  # None: the guest is not in a cluster
 
     def volume(self, path: str) -> VolumeRecord | None:
@@ -204,7 +205,7 @@ class Ownership:
 
     def superseded(self) -> Ownership:
         """Return the record of a guest that has failed over to the peer."""
-        return replace(self, owner=Side.PEER, secondary=Side.PEER, promoted=False, domain="")
+        return replace(self, owner=Side.PEER, secondary=Side.PEER, promoted=False, domain="", handed_over=0)
 
     # ------------------------------------------------------------ as the secondary
 
@@ -220,6 +221,7 @@ class Ownership:
             domain=source.domain,
             peer=PeerAddress(peer),
             conflict=None,
+            handed_over=0,
         )
 
     def without_replica(self, *, final: bool = False) -> Ownership:
@@ -370,7 +372,9 @@ class Ownership:
 
     def _next_generation(self, *, inherit: bool) -> Ownership:
         generations = (*(self.generations if inherit else ()), secrets.token_hex(8))
-        return replace(self, owner=Side.LOCAL, generations=generations[-GENERATIONS_MAX:], since=time.time())
+        return replace(
+            self, owner=Side.LOCAL, generations=generations[-GENERATIONS_MAX:], since=time.time(), handed_over=0
+        )
 
     def _relabel(self, old: tuple[VolumeContent, ...], new: VolumeContent) -> tuple[VolumeRecord, ...]:
         return tuple(replace(volume, content=new) if volume.content in old else volume for volume in self.volumes)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 BytesLike: TypeAlias = bytes | bytearray | memoryview
 
 MAGIC: Final = 0x314B4843  # "CHK1" as bytes
-VERSION: Final = 15
+VERSION: Final = 16
 HEADER_BYTES: Final = 64
 FLAG: Final = 1  # the only flag; section 3 of the specification defines its meaning for each kind
 NO_DIGEST: Final = bytes(16)
@@ -71,6 +71,8 @@ class Kind(IntEnum):
     END = 0x05
     ENGINE_LOST = 0x06
     REGIONS_REQUEST = 0x07
+    SWITCHOVER_REQUEST = 0x08
+    HANDOVER = 0x09
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
 
@@ -85,6 +87,8 @@ class Kind(IntEnum):
     ENGINE_LOST_ACK = 0x49
     SHUTDOWN_REQUEST = 0x4A
     REGIONS_REPLY = 0x4B
+    SWITCHOVER_REPLY = 0x4C
+    HANDOVER_REPLY = 0x4D
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
 
@@ -157,6 +161,8 @@ _SHAPES: Final = {
     Kind.END: _json("flags"),
     Kind.ENGINE_LOST: _json(),
     Kind.REGIONS_REQUEST: _shape(low=24, high=24),
+    Kind.SWITCHOVER_REQUEST: _shape(),
+    Kind.HANDOVER: _json("epoch"),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
     Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=160),  # 8 bytes more for each of up to 16 disks
@@ -168,6 +174,8 @@ _SHAPES: Final = {
     Kind.ENGINE_LOST_ACK: _shape(),
     Kind.SHUTDOWN_REQUEST: _shape(),
     Kind.REGIONS_REPLY: _shape("epoch", low=24, high=8 + 16 * REGIONS_MAX, unit=16, offset=8),
+    Kind.SWITCHOVER_REPLY: _json(),
+    Kind.HANDOVER_REPLY: _json(),
     Kind.CHECK_REQUEST: _json(),
     Kind.CHECK_REPLY: _json(),
     Kind.START_REQUEST: _json(),

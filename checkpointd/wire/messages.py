@@ -233,6 +233,20 @@ class RegionsRequest:
     count: int  # 1 to REGIONS_MAX
 
 
+@dataclass(frozen=True, slots=True)
+class SwitchoverRequest:
+    """Asks whether the secondary could start the guest now. It changes nothing."""
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """Asks the secondary to start the guest. The primary has stored that, and keeps its copy paused and blocked."""
+
+    epoch: Positive  # the last one, which the secondary has acknowledged
+    uuid: Uuid  # identifies the guest to a secondary that has no session, because it has restarted or failed over
+
+
 @serializable
 @dataclass(frozen=True, slots=True)
 class CheckRequest:
@@ -381,6 +395,29 @@ class RegionsReply:
     digests: bytes  # 16 bytes per region: a digest under the session's key, IN_MEMORY or UNREADABLE
 
 
+@serializable
+@dataclass(frozen=True, slots=True)
+class SwitchoverReply:
+    """The reply to a SwitchoverRequest."""
+
+    problem: _Problem | None = None  # why the secondary could not start the guest
+
+
+class HandoverOutcome(StrEnum):
+    PENDING = "pending"  # the guest does not run on the secondary's host, but may start there or may have run there
+    RUNNING = "running"  # the guest was started there
+    DECLINED = "declined"  # the secondary has not run the guest from that epoch, and never will
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class HandoverReply:
+    """The reply to a Handover. It is sent again when the outcome changes."""
+
+    outcome: HandoverOutcome
+    problem: _Problem | None = None  # why the guest does not run there
+
+
 class FenceStatus(StrEnum):
     """Whether the secondary could fence the host that sent a CheckRequest."""
 
@@ -441,7 +478,17 @@ def parse_words(text: str) -> tuple[int, ...]:
 
 
 FromPrimary: TypeAlias = (
-    Hello | Heartbeat | Query | Invalidate | End | CheckRequest | EngineLost | RegionsRequest | StartRequest
+    Hello
+    | Heartbeat
+    | Query
+    | Invalidate
+    | End
+    | CheckRequest
+    | EngineLost
+    | RegionsRequest
+    | StartRequest
+    | SwitchoverRequest
+    | Handover
 )
 FromSecondary: TypeAlias = (
     HelloAck
@@ -457,6 +504,8 @@ FromSecondary: TypeAlias = (
     | ShutdownRequest
     | RegionsReply
     | StartReply
+    | SwitchoverReply
+    | HandoverReply
 )
 Message: TypeAlias = FromPrimary | FromSecondary
 
@@ -471,6 +520,8 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.END: End,
     Kind.ENGINE_LOST: EngineLost,
     Kind.REGIONS_REQUEST: RegionsRequest,
+    Kind.SWITCHOVER_REQUEST: SwitchoverRequest,
+    Kind.HANDOVER: Handover,
     Kind.CHECK_REQUEST: CheckRequest,
     Kind.START_REQUEST: StartRequest,
     Kind.HELLO_ACK: HelloAck,
@@ -484,6 +535,8 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.ENGINE_LOST_ACK: EngineLostAck,
     Kind.SHUTDOWN_REQUEST: ShutdownRequest,
     Kind.REGIONS_REPLY: RegionsReply,
+    Kind.SWITCHOVER_REPLY: SwitchoverReply,
+    Kind.HANDOVER_REPLY: HandoverReply,
     Kind.CHECK_REPLY: CheckReply,
     Kind.START_REPLY: StartReply,
 }

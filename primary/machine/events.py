@@ -231,6 +231,58 @@ class StopRequested(PrimaryEvent):
     resize: bool = False  # protection restarts after the guest's disks have been grown
 
 
+@dataclass(frozen=True, slots=True)
+class SwitchoverRequested(PrimaryEvent):
+    """The operator or the agent moves the guest to the secondary's host."""
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchoverAnswered(PrimaryEvent):
+    """Result of SendSwitchoverRequest."""
+
+    problem: Problem | None  # why the secondary could not start the guest now
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverStored(PrimaryEvent):
+    """Result of StoreHandover."""
+
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverNotStored(PrimaryEvent):
+    """Result of StoreHandover. The guest is suspended, and not paused."""
+
+    problem: Problem
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverPending(PrimaryEvent):
+    """The secondary does not run the guest now, but it may start it, or may have run it."""
+
+    problem: Problem | None
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverCompleted(PrimaryEvent):
+    """The secondary has started the guest."""
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverDeclined(PrimaryEvent):
+    """The secondary has not run the guest from the last epoch, and never will."""
+
+    problem: Problem | None
+
+
+@dataclass(frozen=True, slots=True)
+class HandoverOverridden(PrimaryEvent):
+    """The operator takes the guest back from an unreachable secondary, with `standalone --force`."""
+
+    later_term: int  # as in PeerFenced
+
+
 # ---------------------------------------------------------------- instructions
 
 
@@ -298,6 +350,7 @@ class Checkpoint(Instruction):
     close_output: bool  # close an output epoch. False: the buffer cannot distinguish another one
     buffering: bool = False  # output is already buffered
     timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout
+    keep_suspended: bool = False  # after Staged, the guest stays suspended
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,6 +445,49 @@ class FenceSecondary(Instruction):
 @dataclass(frozen=True, slots=True)
 class PauseGuest(Instruction):
     """Pause the guest on this host permanently, because it runs on the secondary."""
+
+
+@dataclass(frozen=True, slots=True)
+class SendSwitchoverRequest(Instruction):
+    """Ask the secondary whether it could start the guest now. Result: SwitchoverAnswered."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeGuest(Instruction):
+    """Resume the guest after a Checkpoint with `keep_suspended`."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoreHandover(Instruction):
+    """Store the handover in the ownership record, then pause the guest, so that it stays stopped without this engine.
+    Result: HandoverStored or HandoverNotStored.
+    """
+
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class SendHandover(Instruction):
+    """Ask the secondary to start the guest. Result: HandoverPending, HandoverCompleted or HandoverDeclined."""
+
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class UnpauseGuest(Instruction):
+    """Let a guest that was handed over run here again. Its output stays buffered."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClearHandover(Instruction):
+    """Remove the handover from the ownership record."""
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchoverFailed(Instruction):
+    """Log that the guest stays on this host, and count it in the metrics."""
+
+    problem: Problem
 
 
 @dataclass(frozen=True, slots=True)

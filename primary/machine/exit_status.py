@@ -32,11 +32,13 @@ class ExitStatus:
     later_term: int | None = None  # the term in which another engine is to protect the guest
     replicated: bool = False  # a replica may still exist
     failed_over: bool = False  # the guest runs on the secondary, and stays paused here
+    switched_over: bool = False  # the secondary has started the guest after a handover, so its domain here is obsolete
+    pause_ns: int | None = None  # how long that switchover has stopped the guest; None: not known
     resize: bool = False  # the engine was stopped in order to grow the guest's disks
     split_brain: Problem | None = None  # as described by the secondary
 
     def next_action(self, *, stop_requested: bool) -> NextAction:
-        if self.failed_over:
+        if self.failed_over or self.switched_over:
             return NextAction.EXIT
         if self.later_term is not None:
             return NextAction.NEW_TERM
@@ -52,7 +54,7 @@ class ExitStatus:
 
     def apply_to(self, record: Ownership) -> Ownership:
         """Return the guest's ownership record, updated with this result."""
-        if self.failed_over:
+        if self.failed_over or self.switched_over:
             return record.superseded()
         record = replace(record, conflict=self.split_brain or record.conflict)
         if self.replicated:

@@ -11,6 +11,9 @@
     invalidating              connecting    the replica is invalidated; buffering ends
     any before stopping       connecting    the secondary has restarted, or requests a full sync
     disconnected, connecting  unprotected   the secondary's process has exited (--on-peer-loss continue)
+    protected                 handed-over   the last epoch of a switchover is acked, and the handover is stored
+    handed-over               connecting    the secondary will never start the guest from that epoch
+    handed-over               stopped       the guest runs on the secondary, SIGTERM, or an operator's override
     any                       stopping      SIGTERM, the guest ends, or protection is aborted, and a replica may exist
     stopping                  stopped       the replica is invalidated, or the request times out
     any                       stopped       no replica exists, the session is refused, or this host is lost
@@ -45,6 +48,7 @@ from checkpointd.primary.machine.output_delay import NetworkDiskDetector, Output
 from checkpointd.primary.machine.peer_fencing import PeerFenceTimer
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, PrimaryState, violated_fact
+from checkpointd.primary.machine.switchover import READY_TIMEOUT_NS, PendingHandover, PendingSwitchover, SwitchoverStep
 from checkpointd.util import failpoints
 from checkpointd.util.errors import (
     HostLostError,
@@ -90,6 +94,9 @@ class PendingShutdown:
     sent_ns: int = 0  # when the request was last sent
 
 
+_PendingRequest = PendingInvalidation | PendingShutdown | PendingSwitchover | PendingHandover
+
+
 class PrimaryMachine:
     """Decides what the engine of one guest does next.
 
@@ -107,9 +114,11 @@ class PrimaryMachine:
         replicated: bool = False,
         unprotected: Problem | None = None,
         term: int = 1,
+        handed_over: int = 0,
     ) -> None:
         """`buffering`, `replicated`: an earlier engine has left output buffered, or may have left a replica.
         `unprotected`: start in the state `unprotected`, for this reason. `term`: the guest's term on this host.
+        `handed_over`: see Ownership; the machine then starts in the state `handed-over`.
         """
         self.policy = policy
         self.state = PrimaryState.UNPROTECTED if unprotected else PrimaryState.CONNECTING
@@ -127,6 +136,11 @@ class PrimaryMachine:
         self._fence_timer = PeerFenceTimer(policy.fence_delay_ns, now)
         self._invalidation: PendingInvalidation | None = None
         self._shutdown: PendingShutdown | None = None
+        self._switchover: PendingSwitchover | None = None
+        self.switchover_problem: Problem | None = None  # why the last switchover has failed
+        self._handover = PendingHandover(e.SendHandover(handed_over)) if handed_over else None
+        if handed_over:
+            self.state, self.reason = PrimaryState.HANDED_OVER, problems.handed_over(handed_over)
         self._resize = False  # a StopRequested has asked for it
         self._last_writes_deadline: int | None = None  # set when the guest ends
         # Event types that have raised an alarm. They can occur ten times a second, so further alarms are suppressed
@@ -160,6 +174,16 @@ class PrimaryMachine:
         waiting = self.state in (PrimaryState.CONNECTING, PrimaryState.DISCONNECTED)
         return waiting and self.output.replicated and not self.peer_up
 
+    @property
+    def switching(self) -> bool:
+        """Whether a switchover is in progress."""
+        return self._switchover is not None or self._handover is not None
+
+    @property
+    def guest_stopped(self) -> bool:
+        """Whether the guest is stopped for a switchover."""
+        return self._handover is not None or (self._switchover is not None and self._switchover.guest_stopped)
+
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
         if self._shutdown is not None:
@@ -167,14 +191,17 @@ class PrimaryMachine:
         return None if self._next_arena() is None else self._next.start
 
     def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
-        """Process an event, and return the resulting instructions. After CaptureDisks, Precopy or Checkpoint, the next
-        event must be its result.
+        """Process an event, and return the resulting instructions. After CaptureDisks, Precopy, Checkpoint or
+        StoreHandover, the next event must be its result.
         """
         if self.state is PrimaryState.STOPPED:
             return []
         self._now, self._out = now, []
         self._fence_timer.loop_ran(now)
-        self._dispatch(event)
+        if self._handover is None:
+            self._dispatch(event)
+        else:
+            self._dispatch_handed_over(event, self._handover)
         if self.state in REPLICATING and (send := self._in_flight.send(now)):
             self._emit(send)
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
@@ -265,6 +292,14 @@ class PrimaryMachine:
             case e.StopRequested(resize):
                 self._resize |= resize
                 self._stop(problems.STOP_REQUESTED, ExitStatus(0, problems.STOPPED))
+            case e.SwitchoverRequested():
+                self._start_switchover()
+            case e.SwitchoverAnswered(problem):
+                self._on_switchover_answered(problem)
+            case e.HandoverStored(epoch):
+                self._on_handover_stored(epoch)
+            case e.HandoverNotStored(problem):
+                self._cancel_switchover(problem)
 
     # ------------------------------------------------------------ timers
 
@@ -279,6 +314,7 @@ class PrimaryMachine:
             self._new_session(self.reason)
         timed_out = self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
+        self._tick_switchover()
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
             self._check_output_delay(event.waiting_ns)
         must_fence = event.can_fence and self.awaits_peer and event.waiting_ns  # only if a client is waiting
@@ -415,7 +451,9 @@ class PrimaryMachine:
         records from which the parts are sent.
         """
         ends_full_sync = self._next.phase is CapturePhase.CHECKPOINT and self.acked_epoch is None
-        awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync)
+        awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
+        if self.guest_stopped:
+            return None
         if self.state not in REPLICATING or self._next.phase is CapturePhase.WAITING or awaits_acks:
             return None
         return self._in_flight.free_arena
@@ -423,7 +461,7 @@ class PrimaryMachine:
     def _capture_next(self) -> None:
         """Issue the capture of the next part if it is due."""
         arena, epoch, buffering = self._next_arena(), self._next, self.output.buffering
-        if arena is None or self._now < epoch.start:
+        if arena is None or (self._now < epoch.start and not self._last_epoch_due):
             return
         if epoch.phase is CapturePhase.PRECOPY:
             self._emit(e.Precopy(arena, epoch.number, epoch.part))
@@ -432,12 +470,17 @@ class PrimaryMachine:
             close = self._in_flight.unreleased < self.policy.output_depth
             clients_wait = buffering or (close and self.policy.buffers_output)
             timeout_ns = self.policy.buffered_suspend_timeout_ns if clients_wait else None
-            self._emit(e.Checkpoint(arena, epoch.number, epoch.part, close, buffering, timeout_ns))
+            self._emit(
+                e.Checkpoint(arena, epoch.number, epoch.part, close, buffering, timeout_ns, self._last_epoch_due)
+            )
         else:
             self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync, unthrottled=buffering))
 
     def _on_staged(self, event: e.Staged) -> None:
         epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.CHECKPOINT
+        if self._switchover is not None and self._last_epoch_due:
+            self._switchover.step, self._switchover.stopped_ns = SwitchoverStep.SENDING, self._now - event.pause_ns
+            self._switchover.deadline = self._now + self.policy.ack_timeout_ns
         self._next.staged(event, self._now)
         if final or event.pages or event.writes:
             self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
@@ -452,7 +495,10 @@ class PrimaryMachine:
             self.output.staged(closed=event.closed is not None)
 
     def _on_stage_failed(self, event: e.StageFailed) -> None:
-        self._alarm_once(event, problems.capture_failed(self.epoch, event.error))
+        problem = problems.capture_failed(self.epoch, event.error)
+        self._alarm_once(event, problem)
+        if self._last_epoch_due:
+            self._cancel_switchover(problem)
         if event.output_closed:  # from now on, the rules for a guest with a replica apply
             self.output.assume_replicated()
         self._next.failed(event, self._now)
@@ -462,6 +508,8 @@ class PrimaryMachine:
             self._network_disk.output_released(self._now)
 
     def _on_arena_overflow(self, event: e.ArenaOverflow) -> None:
+        if self._last_epoch_due:
+            self._cancel_switchover(problems.last_epoch_too_large(event.dirty, self.policy.arena_pages))
         if self.state is PrimaryState.PROTECTED:
             capacity, buffering = self.policy.arena_pages, self.output.buffering
             self._alarm_once(event, problems.arena_overflow(self.epoch, event.dirty, capacity, buffering=buffering))
@@ -488,6 +536,9 @@ class PrimaryMachine:
         self.scheduler.interval.acked(self._now - head.staged_ns)
         if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
             self._enter(PrimaryState.PROTECTED, None)
+        if self._switchover is not None and self._switchover.step is SwitchoverStep.SENDING:
+            self._switchover.step = SwitchoverStep.STORING  # the last epoch is the only one in flight
+            self._emit(e.StoreHandover(head.epoch))
         return True
 
     def _on_deferred(self, event: e.Deferred) -> None:
@@ -573,11 +624,11 @@ class PrimaryMachine:
         self._invalidation = invalidation
         self._send_request(invalidation)
 
-    def _send_request(self, pending: PendingInvalidation | PendingShutdown) -> None:
+    def _send_request(self, pending: _PendingRequest) -> None:
         pending.sent_ns = self._now
         self._emit(pending.request)
 
-    def _repeat_request(self, pending: PendingInvalidation | PendingShutdown) -> None:
+    def _repeat_request(self, pending: _PendingRequest) -> None:
         if self._now - pending.sent_ns > self.policy.retry_interval_ns:
             self._send_request(pending)
 
@@ -591,6 +642,91 @@ class PrimaryMachine:
             if invalidation.suspend_timed_out:
                 self._network_disk.output_released(self._now)
             self._new_session(invalidation.next_reason, invalidation.backoff_ns)
+
+    # ------------------------------------------------------------ switchover
+
+    def _start_switchover(self) -> None:
+        if self._switchover is not None:
+            return
+        self.switchover_problem = None
+        self._switchover = PendingSwitchover(e.SendSwitchoverRequest(), self._now + READY_TIMEOUT_NS)
+        if self.state is PrimaryState.PROTECTED:
+            self._send_request(self._switchover)
+        else:
+            self._cancel_switchover(problems.not_protected(self.state))
+
+    def _on_switchover_answered(self, problem: Problem | None) -> None:
+        switchover = self._switchover
+        if switchover is None or switchover.step is not SwitchoverStep.PREPARING:
+            return
+        if problem is not None:
+            self._cancel_switchover(problems.peer_not_ready(problem))
+        else:
+            switchover.step, switchover.deadline = SwitchoverStep.CAPTURING, self._now + self.policy.ack_timeout_ns
+
+    @property
+    def _last_epoch_due(self) -> bool:
+        """Whether the next capture is the last checkpoint of a switchover."""
+        capturing = self._switchover is not None and self._switchover.step is SwitchoverStep.CAPTURING
+        return capturing and self._next.phase is CapturePhase.CHECKPOINT
+
+    def _tick_switchover(self) -> None:
+        if (switchover := self._switchover) is None:
+            return
+        preparing = switchover.step is SwitchoverStep.PREPARING
+        if self._now >= switchover.deadline:
+            self._cancel_switchover(problems.READINESS_TIMEOUT if preparing else problems.LAST_EPOCH_TIMEOUT)
+        elif preparing:
+            self._repeat_request(switchover)
+
+    def _cancel_switchover(self, cause: Problem) -> None:
+        """End a switchover for which HANDOVER was never sent. Its last epoch becomes an ordinary one."""
+        switchover, self._switchover = self._switchover, None
+        if switchover is not None:
+            if switchover.guest_stopped:
+                self._emit(e.ResumeGuest())
+            self._report_failed_switchover(cause)
+
+    def _report_failed_switchover(self, cause: Problem) -> None:
+        self.switchover_problem = problems.switchover_failed(cause)
+        self._emit(e.SwitchoverFailed(self.switchover_problem))
+
+    def _on_handover_stored(self, epoch: int) -> None:
+        switchover, self._switchover = self._switchover, None
+        assert switchover is not None, "the result of StoreHandover is the next event"
+        self._enter(PrimaryState.HANDED_OVER, problems.handed_over(epoch))
+        self._handover = PendingHandover(e.SendHandover(epoch), switchover.stopped_ns)
+        self._send_request(self._handover)
+
+    def _dispatch_handed_over(self, event: e.PrimaryEvent, handover: PendingHandover) -> None:
+        """Ignore all that ends a session in other states. The secondary may have run the guest and replied to clients,
+        so neither a fence nor its exit allows this host to continue. INVALIDATE and END could destroy the only copy.
+        """
+        match event:
+            case e.Tick():
+                self._repeat_request(handover)
+            case e.HelloAcked():
+                self._had_session = True
+                self._send_request(handover)
+            case e.HandoverPending(problem):
+                self.reason = problems.handed_over(handover.request.epoch, problem)
+            case e.HandoverCompleted():
+                pause_ns = None if handover.stopped_ns is None else self._now - handover.stopped_ns
+                self._exit(ExitStatus(0, problems.switched_over(pause_ns), switched_over=True, pause_ns=pause_ns))
+            case e.HandoverDeclined(problem):
+                self._emit(e.UnpauseGuest())
+                self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused
+                cause = problems.handover_declined(problem)
+                self._report_failed_switchover(cause)
+                self._new_session(cause)
+            case e.HandoverOverridden(later_term):
+                self._emit(e.UnpauseGuest())
+                self.output.no_replica()
+                self._exit(ExitStatus(0, problems.HANDOVER_OVERRIDDEN, later_term=later_term))
+            case e.GuestEnded(EndReason.HOST_LOST):
+                self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))
+            case e.StopRequested(resize=False):
+                self._exit(ExitStatus(1, problems.HANDOVER_UNRESOLVED))
 
     # ------------------------------------------------------------ shutdown
 
@@ -618,6 +754,7 @@ class PrimaryMachine:
         if self._end_sent:
             return
         reason = problems.guest_ended(end)
+        self._cancel_switchover(reason)
         if end is EndReason.HOST_LOST:
             self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))  # send nothing, so that failover starts
         elif self._no_replica_exists():
@@ -680,6 +817,9 @@ class PrimaryMachine:
 
     def _enter(self, state: PrimaryState, reason: Problem | None) -> None:
         """Change the state, and reset what the new state does not allow (states.py). No other method changes it."""
+        if state is not PrimaryState.PROTECTED and reason is not None:
+            self._cancel_switchover(reason)
+        self._handover = None
         self.state = state
         self.reason = reason
         self._retry_ns = None
@@ -687,7 +827,12 @@ class PrimaryMachine:
             self._invalidation = None
         if state is not PrimaryState.STOPPING:
             self._shutdown = None
-        if state in (PrimaryState.CONNECTING, PrimaryState.UNPROTECTED, PrimaryState.STOPPING):
+        if state in (
+            PrimaryState.CONNECTING,
+            PrimaryState.UNPROTECTED,
+            PrimaryState.STOPPING,
+            PrimaryState.HANDED_OVER,
+        ):
             self._discard_in_flight()
 
     def _emit(self, instruction: e.Instruction) -> None:
@@ -714,6 +859,7 @@ class PrimaryMachine:
             "replica may exist": self.output.replicated,
             "buffering, no replica": self.output.buffering and not self.output.replicated,
             "shutdown pending": self._shutdown is not None,
+            "switchover pending": self._switchover is not None,
         }
 
     def _check_invariants(self) -> None:

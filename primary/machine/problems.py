@@ -241,6 +241,78 @@ def resync_after(cause: Problem, consecutive: int, backoff_ns: int) -> Problem:
     )
 
 
+# ---------------------------------------------------------------- switchover
+
+READINESS_TIMEOUT = Problem(
+    "peer-not-ready",
+    "The secondary did not confirm in time that it can start the guest.",
+    "Run `checkpointd status` on the secondary.",
+)
+LAST_EPOCH_TIMEOUT = Problem(
+    "ack-timeout",
+    "The last epoch was not acknowledged within --ack-timeout.",
+    "Check the replication link and the secondary's log.",
+)
+HANDOVER_OVERRIDDEN = Problem(
+    "handover-overridden",
+    "The operator has cancelled the handover. The guest continues here, unprotected.",
+    "Repair the secondary's host. If it has run the guest, run `checkpointd discard` there.",
+)
+HANDOVER_UNRESOLVED = Problem(
+    "handover-unresolved",
+    "The primary was stopped during a handover. The guest stays paused here, and may be running on the secondary.",
+    "Start `checkpointd primary` for the guest again, which completes or cancels the switchover.",
+)
+
+
+def not_protected(state: PrimaryState) -> Problem:
+    return Problem(
+        "not-protected", f"The guest is not protected ({state}).", "Run `checkpointd status --wait protected` first."
+    )
+
+
+def peer_not_ready(cause: Problem) -> Problem:
+    return _caused("peer-not-ready", "The secondary cannot start the guest now", cause.message, hint=cause.hint)
+
+
+def last_epoch_too_large(dirty: int, arena_pages: int) -> Problem:
+    return Problem(
+        "checkpoint-buffer-overflow",
+        f"The last epoch has {dirty} dirty pages, but the checkpoint buffer holds {arena_pages}.",
+        "Retry when the guest is less busy, or increase --checkpoint-buffer.",
+    )
+
+
+def handover_not_stored(cause: str) -> Problem:
+    return _caused("handover-not-stored", "Cannot store the handover", cause)
+
+
+def handover_declined(cause: Problem | None) -> Problem:
+    problem = Problem("handover-declined", "The secondary did not start the guest.", "Check the secondary's log.")
+    return _extended(problem, cause.message) if cause else problem
+
+
+def switchover_failed(cause: Problem) -> Problem:
+    message = f"The switchover has failed, and the guest stays on this host. {cause.message}"
+    return Problem("switchover-failed", message, cause.hint)
+
+
+def handed_over(epoch: int, delay: Problem | None = None) -> Problem:
+    """`delay`: why the secondary does not run the guest yet."""
+    problem = Problem(
+        "handed-over",
+        f"The guest is paused here at epoch {epoch}, and waits for the secondary to start it.",
+        "If this persists, see `checkpointd runbook handed-over`.",
+    )
+    return _extended(problem, f"The secondary reports: {delay.message}") if delay else problem
+
+
+def switched_over(pause_ns: int | None) -> Problem:
+    """`pause_ns`: from the last checkpoint to the secondary's reply; None: an earlier engine took that checkpoint."""
+    pause = "" if pause_ns is None else f" It was paused for {pause_ns / 1e6:.0f} ms."
+    return Problem("switched-over", f"The guest now runs on the secondary's host.{pause}")
+
+
 # ---------------------------------------------------------------- shutdown
 
 STOP_REQUESTED = Problem("stop-requested", "Protection was stopped by the operator.")
@@ -387,6 +459,8 @@ def readiness(
     `delay_limited`: --max-output-delay is set. `fences`: --peer-fence-command is set.
     """
     problem = None
+    if state is PrimaryState.HANDED_OVER:
+        return reason
     if state is not PrimaryState.PROTECTED:
         problem = combined(Problem(reason.code if reason else state.value, f"Not protected ({state})."), reason)
         if not reachable and state is PrimaryState.SYNCING:  # a full sync has a longer timeout

@@ -20,6 +20,7 @@ class PrimaryState(StrEnum):
     DISCONNECTED = "disconnected"  # heartbeats or acks have timed out: nothing is sent, and output stays buffered
     INVALIDATING = "invalidating"  # the secondary is invalidating its replica; a new session follows
     UNPROTECTED = "unprotected"  # the secondary has exited or was fenced (--on-peer-loss continue)
+    HANDED_OVER = "handed-over"  # the guest is paused at the last epoch of a switchover, which the secondary may start
     STOPPING = "stopping"  # the engine exits once the secondary has invalidated its replica
     STOPPED = "stopped"
 
@@ -29,15 +30,17 @@ INTERRUPTED = (PrimaryState.DISCONNECTED, PrimaryState.INVALIDATING)  # the sess
 
 # The required value of each fact in each state; "." allows either. The state machine checks this after every event.
 _TABLE = {
-    #                          connecting syncing protected disconnected invalidating unprotected stopping stopped
-    "peer up":                 ".         yes     yes       no           yes          .           .        .",
-    "invalidation pending":    "no        no      no        .            yes          no          no       no",
-    "capture enabled":         "no        .       yes       .            .            no          no       .",
-    "parts in flight":         "no        .       .         .            .            no          no       .",
-    "epoch acknowledged":      ".         .       yes       .            .            .           .        .",
-    "replica may exist":       ".         .       yes       .            .            no          .        .",
-    "buffering, no replica":   "no        no      no        no           no           no          no       .",
-    "shutdown pending":        "no        no      no        no           no           no          yes      no",
+    # The columns are the states, in the order of their definition.
+    #                          conn sync prot disc inval unprot handed stopping stopped
+    "peer up":                ".    yes  yes  no   yes   .      .      .        .",
+    "invalidation pending":   "no   no   no   .    yes   no     no     no       no",
+    "capture enabled":        "no   .    yes  .    .     no     no     no       .",
+    "parts in flight":        "no   .    .    .    .     no     no     no       .",
+    "epoch acknowledged":     ".    .    yes  .    .     .      .      .        .",
+    "replica may exist":      ".    .    yes  .    .     no     .      .        .",
+    "buffering, no replica":  "no   no   no   no   no    no     no     no       .",
+    "shutdown pending":       "no   no   no   no   no    no     no     yes      no",
+    "switchover pending":     "no   no   .    no   no    no     no     no       no",
 }  # fmt: skip
 FACTS = {
     fact: {state: cell == "yes" for state, cell in zip(PrimaryState, row.split(), strict=True) if cell != "."}

@@ -119,6 +119,10 @@ class MemoryCapture:
             self._seal(index, [(kind, content) for kind, content in tail if content])
         return outcome
 
+    def resume(self) -> None:
+        """Resume the guest if take() has left it suspended. Raises HypervisorError."""
+        native.resume_late(self._table)
+
     def precopy(self, index: int) -> CaptureResult:
         """Copy as many dirty pages into arena `index` as fit, while the guest runs."""
         self._sealed[index] = []

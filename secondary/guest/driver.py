@@ -28,6 +28,7 @@ from checkpointd.secondary.guest.jobs import JobThread, ignore_result
 from checkpointd.secondary.guest.liveness import PeerLiveness
 from checkpointd.secondary.guest.monitor import FailoverMonitor
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
+from checkpointd.secondary.guest.switchover import SwitchoverResponder
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
@@ -118,6 +119,8 @@ class GuestDriver:
         )
         self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._on_volume_changed)
         self.freezer = VolumeFreezer(worker.disks, self._disk_jobs, link.post, clock)
+        self._switchover = SwitchoverResponder(f"switchover-{uuid[:8]}", self.machine, link)
+        self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall_reported = False
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
         self._alarm: Problem | None = None  # the last one, for status
@@ -223,6 +226,7 @@ class GuestDriver:
             replica_bytes=self._worker.nbytes,
             disks=self._worker.disks.status(),
             confirmable=self.machine.can_force,
+            handover=self.machine.handover,
             host_dir=str(self._context.failover_log.records.host_dir.absolute()),
             suspect=self.machine.suspect,
             fence_problem=self._monitor.fence_problem,
@@ -281,6 +285,21 @@ class GuestDriver:
                 self.handle(ev.InvalidateReceived(session, reason, keep_pages))
             case messages.End(reason, disks):
                 self.handle(ev.EndReceived(session, reason, disks))
+            case messages.SwitchoverRequest():
+                self._replica_jobs.submit(self._worker.prepare, ignore_result)
+                self._switchover.check_ready(partial(self._check_can_start, self._hello), self._send)
+
+    def on_handover(self, peer: Peer, header: Header) -> bool:
+        """Handle a HANDOVER of any session. Return False if it is unanswered, and the ownership record decides."""
+        if not self.machine.handover:
+            failpoints.point("secondary.handover")
+            self._handover_ns = self._clock()
+        self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header)))
+        return self._switchover.on_handover(peer, header)
+
+    def _check_can_start(self, hello: messages.Hello) -> Problem | None:
+        """Return why a promotion would fail now. Fencing does not count. May hang."""
+        return self._storage_stall() or self._worker.problem() or self._worker.check_can_restore(hello.info)
 
     def on_bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
         """Handle a bulk frame of the current session and term. Raises FrameError."""
@@ -399,18 +418,25 @@ class GuestDriver:
             self._on_state_change(before, self.state)
 
     def _on_state_change(self, before: SecondaryState, after: SecondaryState) -> None:
-        detector = self._liveness.detector
-        last_contact = time.time() - (self._clock() - detector.last_message_ns) / 1e9 if detector else None
+        detector, now_ns = self._liveness.detector, self._clock()
+        idle_ns = now_ns - detector.last_message_ns if detector else None
+        started = before is SecondaryState.PROMOTING and after is SecondaryState.ACTIVE
+        duration_ns = now_ns - self._handover_ns if self.machine.handover else idle_ns
+        self._switchover.report()
         self._metrics.state(str(after))
-        self._context.on_state(self._reporter.report_change(before, last_contact))
+        change = self._reporter.report_change(before, None if idle_ns is None else time.time() - idle_ns / 1e9)
+        self._context.on_state(replace(change, duration_ns=duration_ns) if started else change)
         if after is SecondaryState.ENGINE_LOST:
             self._failover_cause = "engine-lost"
         elif after is SecondaryState.STANDBY:
             self._failover_cause = "peer-timeout"
             if before is not SecondaryState.PROBING:
                 self._monitor.check_soon()
-        elif before is SecondaryState.PROMOTING and after is SecondaryState.ACTIVE:
-            self._metrics.failover(self._failover_cause)
+        elif started:
+            if self.machine.handover:
+                self._metrics.switchover(now_ns - self._handover_ns)
+            else:
+                self._metrics.failover(self._failover_cause, duration_ns)
             self._receiver.reset()  # discards a partial epoch that arrived during the failover
 
     def _execute(self, step: ev.Instruction) -> None:

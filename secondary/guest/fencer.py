@@ -183,10 +183,18 @@ class Fencer:
     def store_term(self, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
         def updated(record: Ownership) -> Ownership:
             record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
+            if step.handover is not None:
+                phase, proof = FailoverPhase.FEEDING, "its primary has handed it over"
+                failover = FailoverRecord(
+                    self._uuid, self._name, self._address, step.term, step.handover, phase, boot_id(), proof
+                )
+                record = replace(record, failover=failover)
             # A primary's term does not change ownership. That waits until its session may overwrite the volumes.
             return record.failed_over(step.term) if step.owner is Side.LOCAL else record.in_term(step.term)
 
         try:
+            if step.handover is not None:
+                failpoints.point("secondary.before-handover-term")
             self._records.update(self._uuid, updated)
             if step.owner is Side.LOCAL:
                 failpoints.point("secondary.after-term")

@@ -138,6 +138,9 @@ class GuestReporter:
 
     def _describe_promotion(self, last_contact: float | None) -> Problem:
         epoch = self._machine.committed or self._epoch
+        if self._machine.handover:
+            text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address}."
+            return Problem("switched-over", f"{text} {self._machine.reason}")
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
         contact = "" if last_contact is None else f" The primary's last message arrived at {utc(last_contact)}."
         return Problem("promoted", f"{text} {self._machine.reason}{contact}")

@@ -149,6 +149,15 @@ class EndReceived(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class HandoverReceived(SecondaryEvent):
+    """The primary has paused the guest at `epoch`, and resumes it only if this host declines to start it."""
+
+    term: int
+    epoch: int
+    in_session: bool  # it was sent by the current session's engine
+
+
+@dataclass(frozen=True, slots=True)
 class DisksFlushed(SecondaryEvent):
     """The result of FlushDisks."""
 
@@ -359,6 +368,7 @@ class StoreTerm:
     term: int
     owner: Side
     next_epoch: int
+    handover: int | None = None  # the epoch of a HANDOVER. No fence has stored the failover record, so store it too
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@
 | probing, engine-lost, failed | standby | the primary is reachable again | _on_primary_returned |
 | probing, failed | fencing | every acked epoch is committed | _fence |
 | fencing | promoting | the old guest is proven to be stopped | _on_fence_done |
+| standby, probing, engine-lost, failed | promoting | the primary has handed the guest over | _accept_handover |
 | fencing, promoting | failed | fencing, storing the term or starting the guest fails | _fail |
 | failed | promoting | a step after the fence is retried | _promote |
 | promoting | active | the guest has started | _on_guest_started |
@@ -154,6 +155,8 @@ class SecondaryMachine(MachineState):
                 self._emit(ev.SuspendSession(), ev.Alarm(problems.session_suspended(error)))
             case ev.InvalidateReceived() | ev.EndReceived():
                 self._on_session_end(event)
+            case ev.HandoverReceived():
+                self._on_handover(event)
             case ev.DisksFlushed():
                 self._on_disks_flushed(event)
             case ev.Tick():
@@ -345,7 +348,9 @@ class SecondaryMachine(MachineState):
         self._emit(ev.SendCommitted(epoch, event.commit_ns, event.audited))
         if self.state is SecondaryState.SYNCING:
             self._enter(SecondaryState.STANDBY, None)
-        if failover.step is FailoverStep.FENCE_PENDING:
+        if self.handover:
+            self._accept_handover()
+        elif failover.step is FailoverStep.FENCE_PENDING:
             self._fence()
 
     def _on_out_of_space(self, error: str) -> None:
@@ -631,6 +636,26 @@ class SecondaryMachine(MachineState):
             self._enter(SecondaryState.PROBING, problems.primary_lost(view.detail))
             self._fence()
 
+    # ------------------------------------------------------------ switchover
+
+    def _on_handover(self, event: ev.HandoverReceived) -> None:
+        """The old guest is paused at the last acked epoch with its output blocked, so no fence is needed. It does not
+        matter for how long it has had no engine. During a fence, wait for the primary to repeat the message.
+        """
+        busy = self.failover.is_fenced or self.failover.step is FailoverStep.FENCING or self.storing_term
+        if busy or self.state in PROMOTED or not event.in_session or event.epoch != self.session.replica_epoch:
+            return
+        if self.suspect:
+            self._reject_replica(self.suspect)
+        else:
+            self.session.handover = event.epoch
+            self._accept_handover()
+
+    def _accept_handover(self) -> None:
+        if not (self.pending or self.storing_term):
+            self.failover.suspect_at_attempt = None
+            self._start_promotion(problems.HANDED_OVER)
+
     # ------------------------------------------------------------ fencing
 
     def _fence(self) -> None:
@@ -673,12 +698,7 @@ class SecondaryMachine(MachineState):
                 self._emit(ev.Alarm(problems.fenced_after_end(self.reason, result.detail)))
             self._replay_deferred()
         elif result.fenced:
-            failover.enter(FailoverStep.FENCED)
-            self._suspend_epochs()
-            self._enter(SecondaryState.PROMOTING, problems.fenced(result.detail))
-            self._keep_only_deferred_hello()
-            self._replay_deferred()  # which refuses it
-            self._promote()
+            self._start_promotion(problems.fenced(result.detail))
         else:
             self._on_not_fenced(event)
             if not already_fenced and any(not isinstance(each, ev.PartComplete) for each in self.deferred):
@@ -707,6 +727,15 @@ class SecondaryMachine(MachineState):
 
     # ------------------------------------------------------------ promotion
 
+    def _start_promotion(self, reason: Problem) -> None:
+        """Start the guest here, because the old one is proven to be stopped."""
+        self.failover.enter(FailoverStep.FENCED)
+        self._suspend_epochs()
+        self._enter(SecondaryState.PROMOTING, reason)
+        self._keep_only_deferred_hello()
+        self._replay_deferred()  # which refuses it
+        self._promote()
+
     def _promote(self) -> None:
         """Run or retry the next step after the fence: store the new term, then start the guest."""
         step = self.failover.step
@@ -716,7 +745,9 @@ class SecondaryMachine(MachineState):
             return
         self._enter(SecondaryState.PROMOTING, self.reason)
         if step is FailoverStep.FENCED:
-            self._emit(ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch))
+            self._emit(
+                ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch, self.committed if self.handover else None)
+            )
         elif step is FailoverStep.RESUMED:
             self._emit(ev.ResumeFailover())
         else:

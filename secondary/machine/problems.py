@@ -136,6 +136,14 @@ def primary_lost(detail: str) -> Problem:
 
 # ---------------------------------------------------------------- failover
 
+HANDED_OVER = Problem("handed-over", "The primary has handed the guest over. The guest is being started here.")
+HANDOVER_WITHOUT_REPLICA = Problem("no-replica", "It has no replica of the last epoch.")
+HANDOVER_UNDECIDED = Problem(
+    "handover-undecided",
+    "Its ownership record does not rule out that the guest has run there.",
+    "Run `checkpointd status` on the secondary.",
+)
+
 
 def fenced(proof: str) -> Problem:
     return Problem("fenced", f"Fencing is complete: {sentence(proof)} The guest is being started here.")

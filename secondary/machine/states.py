@@ -85,6 +85,7 @@ class SessionState:
     acked: int = 0  # the session's last acked epoch; 0: none
     pending: list[int] = field(default_factory=list)  # acked and not committed, including the previous session's
     committed: int | None = None  # the replica's epoch; None: there is no replica
+    handover: int | None = None  # the epoch of the last accepted HANDOVER
     # Epochs that were pending when an invariant failed. Their commit is not awaited, but a failed audit still counts.
     abandoned: list[int] = field(default_factory=list)
     # Replies that wait until the disks of a new session are open, by type. None: replies are sent immediately.
@@ -175,6 +176,11 @@ class MachineState:
     @property
     def accepts_epochs(self) -> bool:
         return self.session.epochs is EpochAcceptance.ACCEPTED
+
+    @property
+    def handover(self) -> bool:
+        """Whether the primary has handed the guest over at the replica's epoch."""
+        return self.session.handover is not None and self.session.handover == self.session.replica_epoch
 
     @property
     def failed_over(self) -> bool:

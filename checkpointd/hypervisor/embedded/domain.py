@@ -293,6 +293,9 @@ class EmbeddedDomain:
     def pause(self) -> None:
         self._call({"op": "pause"})
 
+    def isolate(self) -> None:
+        self._call({"op": "isolate"})
+
     def unpause(self) -> None:
         self._call({"op": "unpause"})
 

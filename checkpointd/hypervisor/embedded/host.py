@@ -35,10 +35,14 @@ if TYPE_CHECKING:
 
 # The default size of the output buffer in bytes. At 1000 replies per second it lasts for minutes without an ack.
 OUTPUT_LIMIT = 16 << 20
-# Seconds that a promoted guest waits for its UDP address. The old host has exited, but the kernel may still be closing
-# its socket.
+# Seconds that a promoted guest waits for its UDP address. The old host has exited or released it, but the kernel may
+# still be closing its socket.
 BIND_TIMEOUT = 5.0
 BIND_RETRY = 0.01  # seconds between attempts; there is no event for an address becoming free
+# Seconds that an isolated guest keeps its address for the datagrams in its output buffer. Released ones leave within a
+# millisecond, and the others never do.
+DRAIN_TIMEOUT = 0.1
+DRAIN_POLL = 0.001  # seconds
 
 REASONS = {
     lib.END_POWEROFF: EndReason.POWEROFF,
@@ -103,6 +107,7 @@ class GuestHost:
         self._balloon_queue: deque[tuple[socket.socket, bool, list[int]]] = deque()
         self._balloon_client: socket.socket | None = None  # the connection that waits for the current balloon request
         self._pointer: Any = None
+        self._isolated = False  # the guest has released its address
         disk = build.info.disks.get(NAME, 0)
         self._volume: EmbeddedVolume | None = None
         # Create the log before the guest receives any input. Bind the address after everything else that can fail.
@@ -312,8 +317,16 @@ class GuestHost:
                         "as a bug, with the archive from `checkpointd diagnose`."
                     )
                 answer = {"era": lib.disk_next_era(ffi.addressof(self._pointer.disk))}
-            case "pause" | "unpause" as op:
-                lib.host_pause(self._pointer, op == "pause")
+            case "pause":
+                lib.host_pause(self._pointer, True)
+            case "isolate":
+                lib.host_pause(self._pointer, True)
+                self._release_address()
+            case "unpause":
+                if self._isolated:
+                    self._replace_socket(bind(str(self.info.config["address"])))
+                    self._isolated = False
+                lib.host_pause(self._pointer, False)
             case "balloon":
                 pfns = [int(p) for p in request["pfns"]]
                 if not all(0 <= pfn < self.info.nr_pfns for pfn in pfns):
@@ -332,6 +345,19 @@ class GuestHost:
                     "the installed release."
                 )
         self._answer(connection, answer)
+
+    def _release_address(self) -> None:
+        """Free the guest's UDP address for its next host, which may be in the same network namespace."""
+        deadline = time.monotonic() + DRAIN_TIMEOUT
+        while not self._isolated and self._stats().output.buffered_frames and time.monotonic() < deadline:
+            time.sleep(DRAIN_POLL)
+        self._replace_socket(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))  # can neither send nor receive
+        self._isolated = True
+
+    def _replace_socket(self, new: socket.socket) -> None:
+        """Close the guest's socket, and put `new` under its descriptor, which the native threads keep using."""
+        with new:
+            os.dup2(new.fileno(), self._pointer.nic.udp, inheritable=False)
 
     def _attach(self, connection: socket.socket) -> None:
         if self._engine is not None:

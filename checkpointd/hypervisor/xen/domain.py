@@ -298,6 +298,16 @@ class XenDomain:
         self._attached()
         check(lib.xen_pause(self._libs, self._info.domid), f"Cannot pause domain {self._info.domid}")
 
+    def isolate(self) -> None:
+        """See Domain. The vifs stay attached: they transmit nothing, so bridges learn the guest's new port from its
+        gratuitous ARP.
+        """
+        self._attached()
+        info, domid = ffi.new("struct xen_dominfo *"), self._info.domid
+        check(lib.xen_domain_state(self._libs, domid, info), f"Cannot query domain {domid}")
+        if not info.flags & lib.XEN_STATE_PAUSED:  # Xen counts pauses
+            self.pause()
+
     def unpause(self) -> None:
         self._attached()
         check(lib.xen_unpause(self._libs, self._info.domid), f"Cannot unpause domain {self._info.domid}")

@@ -12,6 +12,7 @@ import socket
 import threading
 import time
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.block.superblock import journal_of
@@ -406,6 +407,9 @@ class Engine:
                 first_epoch=block.start,
                 replicated=block.start > 1,
                 reserve=reserve,
+                store_handover=lambda epoch: records.update(
+                    guest.info.uuid, lambda old: replace(old, handed_over=epoch)
+                ),
                 control=lambda deliver, fatal: ControlLink(
                     context,
                     endpoint,

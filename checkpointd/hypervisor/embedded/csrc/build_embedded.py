@@ -44,7 +44,7 @@ ffi.cdef(
     };
     struct machine { uint64_t nr_pfns; int fd; uint64_t *populated; ...; };
     struct disk { int fd, memory, wanted; uint64_t blocks; ...; };
-    struct nic { int wake_fd, pending_fd; ...; };
+    struct nic { int udp, wake_fd, pending_fd; ...; };
     struct host {
         struct machine *machine;
         struct control *control;

@@ -1,0 +1,32 @@
+"""checkpointd switchover: move a running guest to its standby host."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd.admin import switchover
+from checkpointd.cli import arguments
+
+if TYPE_CHECKING:
+    import argparse
+
+DESCRIPTION = """\
+Move a protected guest to the host that has its replica, with its memory, its disks and its open connections.
+
+The guest is paused for one checkpoint and for its start on the other host. No fence is needed. If the other host cannot
+start the guest, it keeps running where it is. Interrupting this command does not interrupt the switchover.
+
+In a pair, run it on the guest's host. The primary then exits, and the command prints how to protect the guest in the
+reverse direction."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("guest", metavar="GUEST", help="the guest's name or UUID")
+    parser.add_argument("--to", metavar="HOST", help="the host to move it to (default: its standby)")
+    arguments.add_run_dir(parser)
+    arguments.add_state_dir(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    print(switchover.switchover(args.run_dir, args.state_dir, args.guest, args.to))
+    return 0

@@ -1,0 +1,102 @@
+"""Two embedded hosts of a pair, each with a secondary, between which one guest with a disk is switched over."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import ExitStack, closing, contextmanager
+from typing import TYPE_CHECKING
+
+from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.errors import HypervisorError
+from checkpointd.util.proc import kill, start_time
+from checkpointd.wire.keys import KeyStore
+from tests.support.oracles.leaks import nothing_leaks
+from tests.support.processes import until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from checkpointd.ha.ownership import Ownership
+    from checkpointd.util.domain_info import DomainInfo
+
+UUID = "6b0f5c1e-2d7a-4c58-8f43-0a9d3e7b1c22"
+NAME = "web"
+
+
+class Host(Rig):
+    """One host. Its directory's name is its namespace."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.name = directory.name
+        self.hypervisor = EmbeddedHypervisor(self.name, self.run_dir)
+
+    def boot(self, address: str, disk: int) -> None:
+        """`disk`: its size in bytes."""
+        arguments = ("--listen", address, "--uuid", UUID, "--name", NAME, "--namespace", self.name, "--memory", "2MiB")
+        self.guest_is_up(self.start("guest", "guest", *arguments, "--disk", f"{disk >> 20}MiB"))
+
+    def serve(self, faults: str = "", peer_timeout: str = "60s") -> Daemon:
+        """Start the secondary. By default it never times out, so only a handover can start the guest."""
+        timeouts = ("--peer-timeout", peer_timeout, "--engine-restart-timeout", "60s")
+        return self.secondary("--namespace", self.name, *timeouts, faults=faults)
+
+    def protect(self, to: Host, *arguments: str, faults: str = "") -> Daemon:
+        secondary = f"127.0.0.1:{to.ports['control']}:{to.ports['bulk']}"
+        options = ("--namespace", self.name, "--secondary", secondary, "--no-metrics", "--peer-timeout", "60s")
+        return self.start("primary", "primary", "--uuid", UUID, *options, *arguments, faults=faults)
+
+    def command(self, *arguments: str) -> tuple[int, str]:
+        """Run a command of the CLI. Return its exit code and its output."""
+        process = self.start(arguments[0], *arguments)
+        return process.wait(), process.log.read_text()
+
+    @property
+    def domain(self) -> DomainInfo | None:
+        return next(iter(self.hypervisor.domains()), None)
+
+    @property
+    def runs_guest(self) -> bool:
+        """Whether the guest has a domain here that is not paused."""
+        try:
+            return (domain := self.domain) is not None and not toolstack.query(domain).paused
+        except HypervisorError:  # it has just been destroyed
+            return False
+
+    @property
+    def record(self) -> Ownership:
+        return self.hypervisor.records(self.directory / "state").load(UUID)
+
+    @property
+    def volume(self) -> Path:
+        return self.hypervisor.namespace / f"{UUID}.disk"
+
+    def power_off(self) -> None:
+        """Kill all processes of this host."""
+        for daemon in self.daemons:
+            daemon.kill()
+        if (domain := self.domain) is not None:
+            kill(domain.host)
+            until(lambda: start_time(domain.host.pid) != domain.host.start_time, "the end of the guest's process")
+
+
+@contextmanager
+def two_hosts(directory: Path) -> Iterator[tuple[Host, Host, str, KvClient]]:
+    """Yield the hosts alpha and beta, an address for the guest, and a client of that address."""
+    KeyStore(directory / "keys").own()
+    with nothing_leaks(), ExitStack() as stack:
+        hosts = []
+        for name in ("alpha", "beta"):
+            shutil.copytree(directory / "keys", directory / name / "state" / "keys")
+            hosts.append(stack.enter_context(Host(directory / name)))
+        address = f"127.0.0.1:{Rig.udp_port()}"
+        transport = stack.enter_context(closing(UdpTransport(address)))
+        try:
+            yield hosts[0], hosts[1], address, KvClient(transport, "client", timeout=PATIENCE)
+        except BaseException as error:
+            error.add_note("\n".join(f"===== {host.name}\n{host.logs()}" for host in hosts))
+            raise
