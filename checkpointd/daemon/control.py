@@ -47,7 +47,7 @@ RETRY = 0.1  # s before retrying an accept() that failed for want of descriptors
 UCRED = struct.Struct("iII")  # pid, uid, gid: unix(7), SO_PEERCRED
 
 # An error keeps its class across the socket; the exit code identifies the class.
-_ERROR_CLASSES = {
+ERROR_CLASSES = {
     kind.exit_code: kind
     for kind in vars(errors).values()
     if isinstance(kind, type) and issubclass(kind, CheckpointdError)
@@ -194,7 +194,7 @@ def send_command(entry: DaemonEntry, command: str, /, **arguments: Any) -> Any:
             "before you retry."
         ) from None
     if "error" in reply:
-        raise _ERROR_CLASSES.get(reply.get("exit_code"), DaemonError)(reply["error"])
+        raise ERROR_CLASSES.get(reply.get("exit_code"), DaemonError)(reply["error"])
     return reply["result"]
 
 

@@ -201,13 +201,13 @@ def _listen(address: str, port: int) -> int:
 def _cannot_listen(address: str, port: int, code: int | None) -> WireError:
     match code:
         case errno.EADDRINUSE:
-            why = "the port is in use. Stop the other secondary, or choose other ports"
+            why = "the port is in use. Stop the other daemon, or choose other ports"
         case errno.EADDRNOTAVAIL:
             why = "this host has no such address. Run `ip address` to list its addresses"
         case errno.EACCES:
             why = "only root may use this port. Choose one above 1023"
         case _:
-            why = f"{os.strerror(code or 0)}. Check the address and ports that the secondary is configured to listen on"
+            why = f"{os.strerror(code or 0)}. Check the address and ports that the daemon is configured to listen on"
     return WireError(f"Cannot listen on {_bracketed(address)}:{port}: {why}.")
 
 

@@ -25,7 +25,7 @@ def listen(address: str, port: int, traffic: Traffic = CONTROL) -> None:
 def test_router_port_in_use_suggests_other_secondary() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         for traffic in (CONTROL, BULK):
-            with pytest.raises(WireError, match=r"port is in use.*other secondary"):
+            with pytest.raises(WireError, match=r"port is in use.*other daemon"):
                 listen("127.0.0.1", taken.getsockname()[1], traffic)
 
 
@@ -33,4 +33,4 @@ def test_router_port_in_use_suggests_other_secondary() -> None:
 def test_router_foreign_address_does_not_suggest_other_secondary(address: str) -> None:
     with pytest.raises(WireError, match="no such address") as caught:
         listen(address, 0)
-    assert "other secondary" not in str(caught.value)
+    assert "other daemon" not in str(caught.value)

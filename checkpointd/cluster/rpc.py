@@ -1,0 +1,384 @@
+"""Requests between the hosts of a cluster: JSON over ZeroMQ CURVE, to the agent's port.
+
+A connection carries one request at a time. Each request and each reply is one message:
+
+  {"method": "report", "arguments": {}}
+  {"result": ...}  or  {"error": MESSAGE, "exit_code": NUMBER}
+
+Hosts of adjacent releases call each other, so unknown members and arguments are ignored, and a new argument needs a
+default. A request that has timed out may still be executed.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+import math
+import queue
+import threading
+import time
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import zmq
+
+from checkpointd import __version__
+from checkpointd.cluster.reports import HostReport
+from checkpointd.daemon.control import ERROR_CLASSES
+from checkpointd.util import codec
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, UsageError, WireError
+from checkpointd.util.wake import Wake
+from checkpointd.wire import sockets
+from checkpointd.wire.zap import Authenticator
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Mapping
+
+    from checkpointd.cluster.schema import Host
+    from checkpointd.ha.cluster_record import HostId
+    from checkpointd.wire.keys import KeyPair
+
+log = logging.getLogger(__name__)
+
+AGENT_PORT: Final = 10949
+TIMEOUT: Final = 5.0  # s; the default wait for a reply, which allows for an overloaded host
+MESSAGE_MAX: Final = 16 << 20  # bytes; the specs of a thousand guests take a few MiB
+CALLS_MAX: Final = 64  # slow handlers that may run at a time; each takes a thread
+IDLE_MAX: Final = 2  # connections kept per host: one for the poll and one for wake-ups
+SOCKETS_MAX: Final = 1023  # libzmq's default; a connection with its monitor takes three
+
+_TRAFFIC: Final = sockets.Traffic(io_thread=1, waiting=4, payload_max=MESSAGE_MAX, keepalive=(2, 3))
+_INTERRUPTED: Final = "was not waited for, because this process is exiting."
+_FAILURES: Final = {
+    zmq.EVENT_CONNECT_RETRIED: "cannot be reached. Check that the host is up, and that checkpointd.service runs there.",
+    zmq.EVENT_DISCONNECTED: "has closed the connection. Check checkpointd.service there.",
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "denies this host's key. Check that this host is in `checkpointd status` there.",
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "does not complete the handshake. Check that this is the agent's port.",
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "has aborted the handshake. If the host was reinstalled, remove and join it.",
+}
+
+
+# -------------------------------------------------------------------- server
+
+
+class _ClusterKeys:
+    """The keys that may call: a KeySource for the authenticator."""
+
+    def __init__(self, keys: frozenset[bytes]) -> None:
+        self.keys = keys
+
+    def stamp(self) -> object:
+        return self.keys
+
+    def accepted(self, on_fault: Callable[[KeyFileError], object]) -> frozenset[bytes]:
+        return self.keys
+
+
+class RpcServer(Closing):
+    """Serves `handlers` to this host and to the hosts given to set_hosts(), until close().
+
+    A handler gets the request's arguments as keywords, undecoded, and returns a value for util.codec. Its
+    CheckpointdError is passed to the caller. The methods in `fast` must not block, and run in the server's thread. Each
+    other call runs in a thread of its own. `on_fatal` is called if the server cannot continue.
+    """
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Callable[..., Any]],
+        keys: KeyPair,
+        address: str,
+        port: int,
+        *,
+        fast: Collection[str] = (),
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        """Raises WireError if the port is not available."""
+        self._handlers = {name: (call, inspect.signature(call)) for name, call in handlers.items()}
+        self._fast = fast
+        self._on_fatal = on_fatal
+        self._own = keys.public
+        self._callers = _ClusterKeys(frozenset([keys.public]))
+        self._slots = threading.Semaphore(CALLS_MAX)
+        self._replies: queue.SimpleQueue[tuple[bytes, bytes]] = queue.SimpleQueue()
+        self._stopping = False
+        with ExitStack() as stack:
+            context = sockets.new_context()
+            stack.callback(context.term)
+            stack.callback(Authenticator(context, self._callers, on_fatal=on_fatal).close)
+            self._socket = sockets.router(context, address, port, keys, _TRAFFIC)
+            stack.callback(self._socket.close)
+            self.port = sockets.bound_port(self._socket)
+            self._wake = Wake()
+            stack.callback(self._wake.close)
+            self._thread = threading.Thread(target=self._run, name="rpc", daemon=True)
+            self._thread.start()
+            self._stack = stack.pop_all()
+
+    def set_hosts(self, hosts: Iterable[Host]) -> None:
+        """Serve these hosts from now on. Requests of others are refused, also on established connections."""
+        self._callers.keys = frozenset([self._own, *(host.key.encode() for host in hosts)])
+
+    def close(self) -> None:
+        """Stop serving, without waiting for running handlers. Idempotent."""
+        self._stopping = True
+        self._wake.set()
+        self._thread.join()
+        self._stack.close()
+
+    def _run(self) -> None:
+        try:
+            poller = zmq.Poller()
+            poller.register(self._wake.fd, zmq.POLLIN)
+            poller.register(self._socket, zmq.POLLIN)
+            while not self._stopping:
+                ready = dict(poller.poll())
+                if self._wake.fd in ready:
+                    self._wake.clear()
+                    while not self._replies.empty():
+                        self._send(*self._replies.get())
+                if self._socket in ready:
+                    self._receive()
+        except Exception as error:  # noqa: BLE001 - the thread's boundary, which forwards every error
+            self._on_fatal(error)
+
+    def _receive(self) -> None:
+        first, *_, last = self._socket.recv_multipart(copy=False)
+        route = first.bytes
+        try:
+            if str(last.get("User-Id")).encode() not in self._callers.keys:
+                raise ClusterError("The calling host is no longer in the cluster. Run `checkpointd cluster leave`.")
+            method, call = self._parse(last.bytes)
+            if method in self._fast:
+                self._send(route, _execute(call))
+            else:
+                self._start(route, call)
+        except CheckpointdError as error:
+            self._send(route, _error_reply(error))
+
+    def _parse(self, message: bytes) -> tuple[str, Callable[[], object]]:
+        try:
+            request = codec.parse(message)
+            method, arguments = str(request["method"]), dict(request.get("arguments", {}))
+        except (ValueError, TypeError, KeyError):
+            raise UsageError('Malformed request. Expected {"method": NAME, "arguments": {...}}.') from None
+        mismatch = f"This agent is checkpointd {__version__}. Upgrade the hosts to the same release."
+        if method not in self._handlers:
+            raise UsageError(f"Unknown method {codec.one_line(method, 64)!r}. {mismatch}")
+        handler, signature = self._handlers[method]
+        known = {name: value for name, value in arguments.items() if name in signature.parameters}
+        try:
+            signature.bind(**known)
+        except TypeError as error:
+            raise UsageError(f"Invalid arguments for the method {method!r}: {error}. {mismatch}") from None
+        return method, lambda: handler(**known)
+
+    def _start(self, route: bytes, call: Callable[[], object]) -> None:
+        def run() -> None:
+            reply = _execute(call)
+            self._slots.release()
+            self._replies.put((route, reply))
+            self._wake.set()
+
+        if self._slots.acquire(blocking=False):
+            try:
+                return threading.Thread(target=run, name="rpc-call", daemon=True).start()
+            except RuntimeError:
+                self._slots.release()
+        raise ClusterError("The agent has too many unfinished requests. Check the load of its host, and retry.")
+
+    def _send(self, route: bytes, reply: bytes) -> None:
+        with suppress(zmq.ZMQError):  # the caller has timed out, or does not read its replies
+            self._socket.send_multipart([route, reply], zmq.NOBLOCK)
+
+
+def _execute(call: Callable[[], object]) -> bytes:
+    try:
+        reply = codec.dumps({"result": call()})
+    except CheckpointdError as error:
+        return _error_reply(error)
+    except codec.CodecError as error:
+        return _error_reply(UsageError(f"Invalid argument: {error}. Upgrade the hosts to the same release."))
+    except Exception:
+        log.exception(
+            "A request from another host failed with an internal error. The agent keeps running. Report this as a "
+            "bug, with the output of `checkpointd diagnose`."
+        )
+        return _error_reply(ClusterError("The request failed with an internal error. See the log of that agent."))
+    if len(reply) > MESSAGE_MAX:
+        return _error_reply(ClusterError(f"The reply exceeds {MESSAGE_MAX >> 20} MiB. Run the command on that host."))
+    return reply
+
+
+def _error_reply(error: CheckpointdError) -> bytes:
+    return codec.dumps({"error": str(error), "exit_code": error.exit_code})
+
+
+# -------------------------------------------------------------------- client
+
+
+def _endpoint(host: Host) -> sockets.Endpoint:
+    return sockets.Endpoint(host.address, host.key.encode(), host.agent_port, host.agent_port)
+
+
+class _Connection:
+    """A socket to one agent, used by one thread at a time. It is discarded after any failure, so that a late reply is
+    never taken for that of the next request, and the next attempt waits for no reconnect interval.
+    """
+
+    def __init__(self, context: sockets.Context, endpoint: sockets.Endpoint, keys: KeyPair) -> None:
+        self.endpoint = endpoint
+        self.unsent: bytes | None = None
+        self._stack = ExitStack()
+        self.socket, self.monitor = self._stack.enter_context(
+            sockets.monitored_dealer(context, endpoint, keys, sum(_FAILURES), _TRAFFIC)
+        )
+
+    def send(self) -> None:
+        """Send the request, unless the handshake is incomplete."""
+        if self.unsent is not None:
+            with suppress(zmq.Again):
+                self.socket.send(self.unsent, zmq.NOBLOCK)
+                self.unsent = None
+
+    def close(self) -> None:
+        self._stack.close()
+
+
+class RpcClient(Closing):
+    """Calls the agents of a cluster with this host's key. Thread-safe; calls do not wait for each other."""
+
+    def __init__(self, keys: KeyPair) -> None:
+        self._keys = keys
+        self._context = sockets.new_context()
+        self._context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+        self._lock = threading.Condition()
+        self._idle: dict[sockets.Endpoint, list[_Connection]] = {}
+        self._closed = False
+        self._interrupt = Wake()  # set by close()
+        self._calls = 0  # in progress
+
+    def call(self, host: Host, method: str, /, *, timeout: float = TIMEOUT, **arguments: object) -> Any:
+        """Return the result as JSON values. Raises the handler's CheckpointdError, or ClusterError if the agent is
+        unreachable or has not replied within `timeout` seconds.
+        """
+        (result,) = self.call_all([host], method, timeout=timeout, **arguments).values()
+        if isinstance(result, CheckpointdError):
+            raise result
+        return result
+
+    def call_all(
+        self, hosts: Iterable[Host], method: str, /, *, timeout: float = TIMEOUT, **arguments: object
+    ) -> dict[HostId, Any]:
+        """Call the hosts concurrently. Return for each its result, or the CheckpointdError that call() would raise."""
+        request = codec.dumps({"method": method, "arguments": arguments})
+        deadline = time.monotonic() + timeout
+        results: dict[HostId, Any] = {}
+        pending: dict[_Connection, Host] = {}
+        with self._lock:
+            if self._closed:
+                return {host.id: _unavailable(host, _INTERRUPTED) for host in hosts}
+            self._calls += 1
+        try:
+            for host in hosts:
+                try:
+                    connection = self._acquire(_endpoint(host))
+                except (WireError, zmq.ZMQError) as error:
+                    results[host.id] = _unavailable(host, f"cannot be called ({error.__cause__ or error}).")
+                    continue
+                pending[connection] = host
+                connection.unsent = request
+            while pending and self._exchange(pending, results, deadline):
+                pass
+        finally:
+            for connection in pending:
+                connection.close()
+            with self._lock:
+                self._calls -= 1
+                self._lock.notify_all()
+        late = f"has not replied within {timeout:g} s. Check that the host is up, and check its load."
+        return results | {
+            host.id: _unavailable(host, _INTERRUPTED if self._closed else late) for host in pending.values()
+        }
+
+    def _exchange(self, pending: dict[_Connection, Host], results: dict[HostId, Any], deadline: float) -> bool:
+        """Wait for an event, and move the finished calls to `results`. Return False at the deadline, or after
+        close().
+        """
+        poller = zmq.Poller()
+        poller.register(self._interrupt.fd, zmq.POLLIN)
+        for connection in pending:
+            connection.send()
+            poller.register(connection.socket, zmq.POLLIN if connection.unsent is None else zmq.POLLOUT)
+            poller.register(connection.monitor, zmq.POLLIN)
+        ready = dict(poller.poll(math.ceil(max(deadline - time.monotonic(), 0) * 1000)))
+        for connection, host in list(pending.items()):
+            if ready.get(connection.socket, 0) & zmq.POLLIN:
+                results[host.id] = _result(host, connection.socket.recv_multipart()[-1])
+                del pending[connection]
+                self._release(connection)
+            elif connection.monitor in ready:
+                results[host.id] = _unavailable(host, _FAILURES[sockets.next_event(connection.monitor)])
+                del pending[connection]
+                connection.close()
+        return bool(ready) and not self._closed
+
+    def _acquire(self, endpoint: sockets.Endpoint) -> _Connection:
+        with self._lock:
+            idle = self._idle.get(endpoint, [])
+            while idle:
+                connection = idle.pop()
+                if not connection.monitor.poll(0):
+                    return connection
+                connection.close()  # it has failed while it was idle
+            return _Connection(self._context, endpoint, self._keys)
+
+    def _release(self, connection: _Connection) -> None:
+        with self._lock:
+            idle = self._idle.setdefault(connection.endpoint, [])
+            if len(idle) >= IDLE_MAX:
+                connection.close()
+            else:
+                idle.append(connection)
+
+    def disconnect(self, host: Host) -> None:
+        """Close the idle connections to a host that has left the cluster. They would otherwise reconnect forever."""
+        with self._lock:
+            for connection in self._idle.pop(_endpoint(host), []):
+                connection.close()
+
+    def close(self) -> None:
+        """Close all connections. Calls in progress fail with ClusterError. Idempotent."""
+        with self._lock:
+            self._closed = True
+            self._interrupt.set()
+            self._lock.wait_for(lambda: not self._calls)
+            self._interrupt.close()
+            for idle in self._idle.values():
+                while idle:
+                    idle.pop().close()
+        self._context.term()
+
+
+def _unavailable(host: Host, reason: str) -> ClusterError:
+    return ClusterError(f"The agent of {host.name} ({_endpoint(host).address(_TRAFFIC)}) {reason}")
+
+
+def _result(host: Host, message: bytes) -> Any:
+    try:
+        reply = json.loads(message)
+        if "error" in reply:
+            return ERROR_CLASSES.get(reply.get("exit_code"), ClusterError)(str(reply["error"]))
+        return reply["result"]
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return _unavailable(host, "has sent a malformed reply. Upgrade the hosts to the same release.")
+
+
+def fetch_reports(client: RpcClient, hosts: Iterable[Host], timeout: float = TIMEOUT) -> dict[HostId, HostReport]:
+    """Return the reports of those hosts that send a valid one within `timeout` seconds."""
+    reports = {}
+    for host, result in client.call_all(hosts, "report", timeout=timeout).items():
+        with suppress(codec.CodecError):  # also raised if the result is an error
+            reports[host] = codec.decode(HostReport, result, lenient=True)
+    return reports
