@@ -3,7 +3,10 @@
     /checkpointd/hosts/ID            Host
     /checkpointd/guests/UUID/spec    GuestSpec
     /checkpointd/guests/UUID/record  ClusterRecord (ha/cluster_record.py)
+    /checkpointd/guests/UUID/frozen  Problem: why this record may not change
     /checkpointd/frozen              Problem: why no record may change
+    /checkpointd/identity            Identity
+    /checkpointd/last-write          a random value that every write replaces (store.py)
 
 Hosts of adjacent releases share these values, so decoding is lenient and a new field needs a default.
 """
@@ -88,3 +91,15 @@ class ClusterState:
     hosts: Mapping[HostId, Host] = field(default_factory=dict)
     guests: Mapping[str, Guest] = field(default_factory=dict)  # by UUID
     frozen: Problem | None = None
+    # Guests whose record may not change, by UUID. One whose spec or record cannot be decoded is missing from `guests`.
+    frozen_guests: Mapping[str, Problem] = field(default_factory=dict)
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """The etcd cluster to which the content belongs. In a restored etcd, it differs from the ID in the replies."""
+
+    cluster_id: str
+    # The IDs that `cluster recover` has replaced. A host that has pinned one of them pins `cluster_id` instead.
+    predecessors: tuple[str, ...] = ()

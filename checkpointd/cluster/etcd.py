@@ -1,0 +1,410 @@
+"""Sends transactions to an etcd cluster, through etcd3gw (2.0 and later) and etcd's JSON gateway.
+
+etcd3gw addresses one member, and its release 2.0 has no working timeout. This module adds timeouts, rotation among the
+members, and errors that name their cause. Reads are transactions too, because only those return the cluster ID.
+
+A transaction that fails on one member is repeated on the next, although the first may still apply it. So every write
+must be conditional, and its caller must decide by the values that it reads back.
+"""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import json
+import socket
+import ssl
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from urllib.parse import urlsplit
+
+from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
+from checkpointd.util.closing import Closing
+from checkpointd.util.codec import one_line, serializable
+from checkpointd.util.errors import ClusterError, UsageError
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from pathlib import Path
+
+CLIENT_PORT: Final = 2379
+TIMEOUT: Final = 1.0  # s per member; a request takes tens of milliseconds, and a failover may be waiting for it
+OPERATIONS_MAX: Final = 128  # in one transaction: etcd's default --max-txn-ops
+_SLOW_FACTOR: Final = 3  # the last attempt gets this many timeouts, so that an overloaded etcd still makes progress
+_RETRY_DELAY: Final = 0.2  # s between two rounds over all members; an election takes 1 to 2 s
+_CONNECTIONS: Final = 32  # kept open per member, for concurrent swaps
+_OUT_OF_RANGE: Final = 11  # the gRPC status of a read at a compacted or future revision
+
+UNREACHABLE: Final = "etcd-unreachable"
+NO_QUORUM: Final = "etcd-no-quorum"
+CERTIFICATE: Final = "etcd-certificate"
+REFUSED: Final = "etcd-refused"
+RESTORED: Final = "etcd-restored"
+
+# The summary and the hint of each code. If the members fail in different ways, the first code here is reported.
+_EXPLANATIONS: Final = {
+    NO_QUORUM: ("etcd has no quorum", "Start the other members (`systemctl start etcd`), or repair their network."),
+    CERTIFICATE: (
+        "The TLS connection to etcd failed",
+        "Check this host's clock, and pass its bundle to `checkpointd cluster join --certificates DIR`.",
+    ),
+    REFUSED: ("etcd refused the request", "Check the URLs, and run `journalctl -u etcd` on the members."),
+    UNREACHABLE: ("etcd is unreachable", "Check the URLs and the network, and run `systemctl status etcd` there."),
+}
+
+Clause: TypeAlias = dict[str, Any]  # a condition or an operation, in the gateway's JSON form
+
+
+class EtcdError(ClusterError):
+    """A request to etcd has failed. If it was a write, it may still be applied."""
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(str(problem))
+        self.problem = problem
+
+
+class ForeignClusterError(EtcdError):
+    """The only replies came from an etcd cluster with another ID than the expected one."""
+
+    def __init__(self, cluster_id: str, expected: str) -> None:
+        super().__init__(restored(cluster_id, expected))
+        self.cluster_id = cluster_id
+
+
+class RevisionError(EtcdError):
+    """The requested revision was compacted, or does not exist yet."""
+
+
+def restored(cluster_id: str, expected: str) -> Problem:
+    return Problem(
+        RESTORED,
+        f"etcd has the cluster ID {cluster_id} instead of {expected}, so it was restored or rebuilt. Running guests "
+        "continue, but none can fail over.",
+        "Run `checkpointd cluster recover` on one host.",
+    )
+
+
+def parse_endpoints(text: str) -> tuple[str, ...]:
+    """Return the URLs in a comma-separated list, each as SCHEME://HOST:PORT. Raises UsageError."""
+    urls = []
+    for given in text.split(","):
+        try:
+            url = urlsplit(given.strip())
+            host, port = url.hostname, url.port or CLIENT_PORT
+        except ValueError:
+            host = None
+        if not host or url.scheme not in ("http", "https") or url.path.strip("/") or url.query or url.username:
+            raise UsageError(f"{given!r} is not the URL of an etcd member. Use the form https://HOST:{CLIENT_PORT}.")
+        if url.scheme == "http" and not is_loopback(host):
+            raise UsageError(
+                f"{given} is not encrypted, and whoever can write to etcd controls every host. Use https:// with "
+                "client certificates (`checkpointd cluster certificates`). http:// is allowed only on loopback."
+            )
+        urls.append(f"{url.scheme}://{f'[{host}]' if ':' in host else host}:{port}")
+    return tuple(dict.fromkeys(urls))
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+# -------------------------------------------------------------------- conditions and operations
+
+
+def _base64(data: str | bytes) -> str:
+    return base64.b64encode(data.encode() if isinstance(data, str) else data).decode("ascii")
+
+
+def _keys(key: str) -> Clause:
+    """Select `key`, or all keys below it if it ends with a slash."""
+    if key.endswith("/"):
+        return {"key": _base64(key), "range_end": _base64(key[:-1] + chr(ord("/") + 1))}
+    return {"key": _base64(key)}
+
+
+def equals(key: str, value: bytes | None) -> Clause:
+    """The condition that `key` has `value`. None: that it does not exist."""
+    if value is None:
+        return {**_keys(key), "target": "CREATE", "result": "EQUAL", "create_revision": 0}
+    return {**_keys(key), "target": "VALUE", "result": "EQUAL", "value": _base64(value)}
+
+
+def exists(key: str) -> Clause:
+    return {**_keys(key), "target": "CREATE", "result": "GREATER", "create_revision": 0}
+
+
+def unmodified(key: str, revision: int) -> Clause:
+    """The condition that no selected key was created or changed after `revision`."""
+    return {**_keys(key), "target": "MOD", "result": "LESS", "mod_revision": revision + 1}
+
+
+def get(key: str, **options: int) -> Clause:
+    """A linearizable read. `options` are fields of etcd's RangeRequest."""
+    return {"request_range": {**_keys(key), **options}}
+
+
+def put(key: str, value: bytes) -> Clause:
+    return {"request_put": {**_keys(key), "value": _base64(value)}}
+
+
+def delete(key: str) -> Clause:
+    return {"request_delete_range": _keys(key)}
+
+
+@dataclass(frozen=True, slots=True)
+class Range:
+    """The result of a get()."""
+
+    values: Mapping[str, bytes]
+    count: int  # of the selected keys, before any filter by revision
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    cluster_id: str  # in hexadecimal, as etcdctl prints it
+    revision: int
+    succeeded: bool  # all conditions were true
+    ranges: Sequence[Range]  # one for each get() that was executed
+
+
+def _reply(document: Any) -> Reply:
+    """Decode the gateway's JSON, which omits false, zero and empty members, and has numbers as strings."""
+    ranges = [each["response_range"] for each in document.get("responses", ()) if "response_range" in each]
+    return Reply(
+        f"{int(document['header']['cluster_id']):x}",
+        int(document["header"]["revision"]),
+        document.get("succeeded", False),
+        [Range(dict(map(_key_value, each.get("kvs", ()))), int(each.get("count", 0))) for each in ranges],
+    )
+
+
+def _key_value(pair: Mapping[str, str]) -> tuple[str, bytes]:
+    return base64.b64decode(pair["key"]).decode(errors="replace"), base64.b64decode(pair.get("value", ""))
+
+
+# -------------------------------------------------------------------- one member
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class MemberHealth:
+    url: str
+    healthy: bool  # it responds, belongs to the expected cluster, and has a leader
+    leader: bool = False
+    problem: Problem | None = None  # why it is not healthy
+
+
+class _MemberError(Exception):
+    """One member has failed a request."""
+
+    def __init__(self, code: str, detail: str, *, slow: bool = False) -> None:
+        super().__init__(detail)
+        self.code = code
+        self.slow = slow  # it has accepted the connection, and has not replied in time
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+class _Member:
+    """The connections to one member. Thread-safe."""
+
+    def __init__(self, url: str, certificates: Path | None, timeout: float) -> None:
+        try:
+            from etcd3gw.client import Etcd3Client
+            from etcd3gw.exceptions import Etcd3Exception
+            from requests.adapters import HTTPAdapter
+        except ImportError as error:
+            raise ClusterError(
+                f"The cluster needs the Python module {error.name}. Run `apt install python3-etcd3gw`."
+            ) from error
+
+        class TimeoutAdapter(HTTPAdapter):
+            def send(self, request: Any, *args: Any, **options: Any) -> Any:
+                return super().send(request, *args, **{**options, "timeout": timeout})
+
+        parts = urlsplit(url)
+        self.url = url
+        self._address = (parts.hostname or "", parts.port or CLIENT_PORT)
+        self._tls = parts.scheme == "https"
+        self._certificates = certificates
+        self._timeout = timeout
+        self._library_error = Etcd3Exception
+        self._client: Any = Etcd3Client(*self._address, protocol=parts.scheme, api_path="/v3/")
+        session = self._client.session
+        session.trust_env = False  # no proxy, .netrc or CA bundle from the environment
+        session.mount(f"{parts.scheme}://", TimeoutAdapter(pool_connections=1, pool_maxsize=_CONNECTIONS))
+        # Without this header, a member that has no leader holds the request for 7 s.
+        session.headers["Grpc-Metadata-Hasleader"] = "true"
+        if self._tls and certificates:
+            session.verify = str(certificates / CA_CERTIFICATE)
+            session.cert = (str(certificates / CLIENT_CERTIFICATE), str(certificates / CLIENT_KEY))
+
+    def transaction(self, request: Clause) -> Reply:
+        try:
+            return _reply(self._client.transaction(request))
+        except (self._library_error, OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            raise self._classify(error) from error
+
+    def status(self) -> tuple[str, bool]:
+        """Return the member's cluster ID, and whether it is the leader."""
+        try:
+            status = self._client.status()
+            return _reply(status).cluster_id, status.get("leader") == status["header"]["member_id"]
+        except (self._library_error, OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            raise self._classify(error) from error
+
+    def close(self) -> None:
+        self._client.session.close()
+
+    def _classify(self, error: Exception) -> Exception:
+        causes = list(_causes(error))
+        transport = [each for each in causes if isinstance(each, OSError) and not isinstance(each, ValueError)]
+        if any(isinstance(each, TimeoutError) for each in causes):
+            slow = any(type(each).__name__ == "ReadTimeout" for each in causes)
+            return _MemberError(UNREACHABLE, f"no reply within {self._timeout:g} s", slow=slow)
+        if transport:
+            if self._tls and (detail := self._handshake_failure()):
+                return _MemberError(CERTIFICATE, detail)
+            return _MemberError(UNREACHABLE, transport[-1].strerror or "the connection was closed")
+        try:
+            body = json.loads(getattr(error, "detail_text", None) or "")
+            status, message = body["code"], one_line(body["message"], 200)
+        except (ValueError, LookupError, TypeError):
+            return _MemberError(REFUSED, "the reply is not from the JSON gateway of etcd 3.4 or later")
+        if status == _OUT_OF_RANGE:
+            return RevisionError(Problem(REFUSED, f"{self.url}: {message}."))
+        if any(text in message for text in ("no leader", "leader changed", "timed out", "deadline exceeded")):
+            return _MemberError(NO_QUORUM, message)
+        if self._tls and "connection" in message:
+            # The gateway is a client of its own member, and presents the member's certificate.
+            return _MemberError(REFUSED, f"{message} (the member's certificate must also allow clientAuth)")
+        return _MemberError(REFUSED, message)
+
+    def _handshake_failure(self) -> str | None:
+        """Return why a TLS handshake fails, or None. In TLS 1.3 the server rejects a client certificate after the
+        handshake, so a client that has already sent its request may get a reset instead of the alert.
+        """
+        try:
+            directory = self._certificates
+            context = ssl.create_default_context(cafile=directory and directory / CA_CERTIFICATE)
+            if directory:
+                context.load_cert_chain(directory / CLIENT_CERTIFICATE, directory / CLIENT_KEY, password="")
+        except OSError as error:
+            return f"cannot load the certificates in {self._certificates}: {error.strerror}"
+        try:
+            with (
+                socket.create_connection(self._address, self._timeout) as plain,
+                context.wrap_socket(plain, server_hostname=self._address[0]) as connection,
+            ):
+                connection.recv(1)
+        except ssl.SSLCertVerificationError as error:
+            return f"its certificate is not trusted: {error.verify_message.rstrip('.')}"
+        except ssl.SSLError as error:
+            if "ALERT" in (reason := error.reason or ""):
+                return f"it rejected this host's client certificate: {reason.lower().replace('_', ' ')}"
+        except OSError:
+            pass
+        return None
+
+
+def _problem(failures: Mapping[str, _MemberError]) -> Problem:
+    code = next(code for code in _EXPLANATIONS if any(each.code == code for each in failures.values()))
+    summary, hint = _EXPLANATIONS[code]
+    details = "; ".join(f"{url}: {failure}" for url, failure in sorted(failures.items()))
+    return Problem(code, f"{summary} ({details}).", hint)
+
+
+# -------------------------------------------------------------------- the cluster
+
+
+class EtcdClient(Closing):
+    """A thread-safe client of the members at `endpoints`. Raises UsageError for an invalid URL, and ClusterError if
+    etcd3gw is not installed.
+
+    `certificates`: the directory with membership.CLIENT_FILES. `patience`: for how many seconds a request is repeated
+    while members respond, but are too slow or have no leader.
+    """
+
+    def __init__(
+        self, endpoints: Sequence[str], certificates: Path | None, *, patience: float = 0.0, timeout: float = TIMEOUT
+    ) -> None:
+        urls = parse_endpoints(",".join(endpoints))
+        self._members = [_Member(url, certificates, timeout) for url in urls]
+        self._slow = {url: _Member(url, certificates, _SLOW_FACTOR * timeout) for url in urls}
+        self._patience = patience
+        self._first = 0  # the index of the member to try first. Only a hint, so threads may race for it
+
+    def transaction(
+        self,
+        conditions: Sequence[Clause],
+        then: Sequence[Clause],
+        otherwise: Sequence[Clause] = (),
+        *,
+        cluster_id: str | None,
+    ) -> Reply:
+        """Execute `then` if all `conditions` are true, else `otherwise`. Only a reply with `cluster_id` is returned;
+        None accepts any. Raises EtcdError.
+        """
+        request = {"compare": list(conditions), "success": list(then), "failure": list(otherwise)}
+        deadline = time.monotonic() + self._patience
+        while True:
+            failures: dict[str, _MemberError] = {}
+            foreign = None
+            for index, member in self._attempts(failures):
+                try:
+                    reply = member.transaction(request)
+                except _MemberError as failure:
+                    failures[member.url] = failure
+                else:
+                    if cluster_id in (None, reply.cluster_id):
+                        self._first = index
+                        return reply
+                    foreign = reply.cluster_id
+                if self._first == index:
+                    self._first = (index + 1) % len(self._members)
+            if foreign and cluster_id:
+                raise ForeignClusterError(foreign, cluster_id)
+            if time.monotonic() >= deadline or not any(f.slow or f.code == NO_QUORUM for f in failures.values()):
+                raise EtcdError(_problem(failures))
+            time.sleep(_RETRY_DELAY)
+
+    def _attempts(self, failures: Mapping[str, _MemberError]) -> Iterator[tuple[int, _Member]]:
+        """Yield each member with its index, and then one that was too slow again, with a longer timeout."""
+        members = list(enumerate(self._members))
+        first = self._first
+        members = members[first:] + members[:first]
+        yield from members
+        if all(failure.code != NO_QUORUM for failure in failures.values()):
+            for index, member in members:
+                if member.url in failures and failures[member.url].slow:
+                    yield index, self._slow[member.url]
+                    return
+
+    def health(self, cluster_id: str) -> tuple[MemberHealth, ...]:
+        """Query all members concurrently. Raises nothing."""
+
+        def check(member: _Member) -> MemberHealth:
+            try:
+                found, leader = member.status()
+            except _MemberError as failure:
+                return MemberHealth(member.url, healthy=False, problem=_problem({member.url: failure}))
+            if found != cluster_id:
+                return MemberHealth(member.url, healthy=False, problem=restored(found, cluster_id))
+            return MemberHealth(member.url, healthy=True, leader=leader)
+
+        with ThreadPoolExecutor(len(self._members), "etcd-health") as pool:
+            return tuple(pool.map(check, self._members))
+
+    def close(self) -> None:
+        for member in (*self._members, *self._slow.values()):
+            member.close()

@@ -1,0 +1,78 @@
+"""A host's membership of a cluster, in the directory `cluster` of its state directory.
+
+    membership.json                 Membership. The host is a member if this file exists
+    ca.crt, client.crt, client.key  for TLS connections to etcd
+    state.json                      the last content of etcd that this host has read (store.py)
+
+This module imports no optional library, so any command can check whether the host is a member.
+"""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from checkpointd.ha.cluster_record import HostId
+from checkpointd.util import atomic, codec
+from checkpointd.util.errors import StateError, UsageError
+
+CA_CERTIFICATE: Final = "ca.crt"
+CLIENT_CERTIFICATE: Final = "client.crt"
+CLIENT_KEY: Final = "client.key"
+CLIENT_FILES: Final = (CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY)
+
+_DIRECTORY: Final = "cluster"
+_FILE: Final = "membership.json"
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Membership:
+    """What `cluster join` has stored."""
+
+    state_dir: Path  # not stored
+    host: HostId  # this host
+    name: str
+    endpoints: tuple[str, ...]  # the URLs of etcd's members, in the order in which they are tried
+    cluster_id: str  # of etcd, in hexadecimal. A reply with another ID is never used
+
+    @property
+    def directory(self) -> Path:
+        return self.state_dir / _DIRECTORY
+
+    @classmethod
+    def load(cls, state_dir: Path) -> Membership | None:
+        """Return the membership, or None if this host is in no cluster. Raises StateError."""
+        path = state_dir / _DIRECTORY / _FILE
+        try:
+            stored = codec.decode(dict[str, object], codec.parse(path.read_bytes()))
+            return codec.decode(cls, {**stored, "state_dir": str(state_dir)}, lenient=True)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise StateError(f"Cannot read {path}: {error.strerror}. Run this command as root.") from error
+        except codec.CodecError as error:
+            raise StateError(
+                f"{path} is corrupt: {error}. Remove it, and repeat `checkpointd cluster join`."
+            ) from error
+
+    @classmethod
+    def require(cls, state_dir: Path) -> Membership:
+        """Like load(), but raises UsageError if this host is in no cluster."""
+        if membership := cls.load(state_dir):
+            return membership
+        raise UsageError("This host is not a member of a cluster. Run `checkpointd cluster join --etcd URLS` first.")
+
+    def save(self) -> None:
+        """Store the membership durably. Raises OSError."""
+        stored = codec.encode(self)
+        del stored["state_dir"]
+        atomic.make_directory(self.directory)
+        atomic.put(self.directory, _FILE, codec.dumps(stored) + b"\n")
+
+    def delete(self) -> None:
+        """Remove the membership, the certificates and the copy of etcd's content. Raises OSError."""
+        atomic.remove(self.directory, _FILE)
+        shutil.rmtree(self.directory)

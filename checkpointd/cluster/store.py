@@ -1,0 +1,348 @@
+"""Reads and writes the cluster's values in etcd (schema.py), and keeps a copy of them on this host's disk.
+
+Writes compare values, not revisions, because a restored etcd uses its revisions again. For the same reason every write
+also stores a random value in LAST_WRITE. A read transfers only the keys that have changed since the previous read,
+provided that LAST_WRITE still has the same value *at that read's revision*: then etcd's history is the same up to
+there.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import tempfile
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from checkpointd.cluster import etcd
+from checkpointd.cluster.etcd import Clause, EtcdClient, EtcdError, ForeignClusterError, MemberHealth
+from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host, Identity
+from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.util import codec
+from checkpointd.util.closing import Closing
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from checkpointd.cluster.membership import Membership
+    from checkpointd.ha.cluster_record import HostId
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+COMMAND_PATIENCE: Final = 5.0  # s for which an operator's command waits for etcd: longer than an election
+
+ROOT: Final = "/checkpointd/"
+HOSTS: Final = f"{ROOT}hosts/"
+GUESTS: Final = f"{ROOT}guests/"
+FROZEN: Final = f"{ROOT}frozen"
+IDENTITY: Final = f"{ROOT}identity"
+LAST_WRITE: Final = f"{ROOT}last-write"
+
+_COPY: Final = "state.json"
+_DECODED_MAX: Final = 2048  # cached values: two per guest and one per host, for the largest clusters
+
+
+def host_key(host: HostId) -> str:
+    return HOSTS + host
+
+
+def spec_key(uuid: str) -> str:
+    return f"{GUESTS}{uuid}/spec"
+
+
+def record_key(uuid: str) -> str:
+    return f"{GUESTS}{uuid}/record"
+
+
+def frozen_key(uuid: str | None) -> str:
+    return FROZEN if uuid is None else f"{GUESTS}{uuid}/frozen"
+
+
+# -------------------------------------------------------------------- values
+
+
+@lru_cache(_DECODED_MAX)
+def _decode(cls: Any, key: str, raw: bytes) -> Any:
+    try:
+        return codec.loads(cls, raw, lenient=True)
+    except codec.CodecError as error:
+        log.warning("%s", _unreadable(key, str(error)))  # once per value, because the result is cached
+        return None
+
+
+def decode(cls: type[T], key: str, values: Mapping[str, bytes]) -> T | None:
+    """Return the value of `key`, or None if it is missing or cannot be decoded."""
+    decoded: T | None = _decode(cls, key, values[key]) if key in values else None  # type: ignore[arg-type]
+    return decoded
+
+
+def _unreadable(key: str, why: str = "it is missing or invalid") -> Problem:
+    return Problem(
+        "etcd-value-unreadable",
+        f"Cannot decode {codec.one_line(key, 200)} in etcd: {why}.",
+        "If a newer release wrote it, upgrade this host. Otherwise run `checkpointd cluster recover`.",
+    )
+
+
+def _frozen(key: str, values: Mapping[str, bytes]) -> Problem | None:
+    return (decode(Problem, key, values) or _unreadable(key)) if key in values else None
+
+
+def decode_state(values: Mapping[str, bytes]) -> ClusterState:
+    """Return the state that etcd's `values` represent. A value that cannot be decoded affects only its host or
+    guest.
+    """
+    hosts = [host for key in sorted(values) if key.startswith(HOSTS) and (host := decode(Host, key, values))]
+    guests, frozen_guests = {}, {}
+    for uuid in sorted({key.removeprefix(GUESTS).partition("/")[0] for key in values if key.startswith(GUESTS)}):
+        spec, record = decode(GuestSpec, spec_key(uuid), values), decode(ClusterRecord, record_key(uuid), values)
+        if spec and record:
+            guests[uuid] = Guest(spec, record)
+        else:
+            frozen_guests[uuid] = _unreadable(record_key(uuid) if spec else spec_key(uuid))
+        if reason := _frozen(frozen_key(uuid), values):
+            frozen_guests[uuid] = reason
+    return ClusterState(
+        hosts={host.id: host for host in hosts},
+        guests=guests,
+        frozen=_frozen(FROZEN, values),
+        frozen_guests=frozen_guests,
+    )
+
+
+def updated(raw: bytes, old: object, new: object) -> bytes:
+    """Encode `new`, with those fields of `raw` that a newer release has written. `old` is the decoded `raw`."""
+
+    def merge(stored: Any, known: Any, changed: Any) -> Any:
+        if not all(isinstance(each, dict) for each in (stored, known, changed)):
+            return stored if known == changed and stored is not None else changed
+        merged = {name: merge(stored.get(name), known.get(name), value) for name, value in changed.items()}
+        return merged | {name: value for name, value in stored.items() if name not in known and name not in changed}
+
+    return codec.dumps(merge(codec.parse(raw), codec.encode(old), codec.encode(new)))
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """All keys below ROOT at one revision."""
+
+    cluster_id: str
+    revision: int
+    values: Mapping[str, bytes]
+
+    @property
+    def identity(self) -> Identity | None:
+        return decode(Identity, IDENTITY, self.values)
+
+
+def read_snapshot(client: EtcdClient, cluster_id: str | None, previous: Snapshot | None = None) -> Snapshot:
+    """Read all keys linearizably. Only changes since `previous` are transferred, if possible. Raises EtcdError."""
+    if previous and previous.cluster_id == cluster_id:
+        reads = [
+            etcd.get(LAST_WRITE, revision=previous.revision),
+            etcd.get(ROOT, min_mod_revision=previous.revision + 1),
+        ]
+        with suppress(etcd.RevisionError):
+            reply = client.transaction((), reads, cluster_id=cluster_id)
+            then, changes = reply.ranges
+            values = {**previous.values, **changes.values} if changes.values else previous.values
+            # The count differs if a key was deleted.
+            if then.values.get(LAST_WRITE) == previous.values.get(LAST_WRITE) and changes.count == len(values):
+                return Snapshot(reply.cluster_id, reply.revision, values)
+    reply = client.transaction((), [etcd.get(ROOT)], cluster_id=cluster_id)
+    return Snapshot(reply.cluster_id, reply.revision, reply.ranges[0].values)
+
+
+def write(
+    client: EtcdClient,
+    cluster_id: str,
+    conditions: Sequence[Clause],
+    changes: Sequence[Clause],
+    otherwise: Sequence[Clause] = (),
+) -> etcd.Reply:
+    """Apply `changes` if all `conditions` are true. Every write must use this function. Raises EtcdError."""
+    mark = etcd.put(LAST_WRITE, secrets.token_hex(16).encode())
+    return client.transaction(conditions, [*changes, mark], otherwise, cluster_id=cluster_id)
+
+
+def read_copy(membership: Membership) -> ClusterState | None:
+    """Return the last state that this host has read from etcd, or None if there is no valid copy."""
+    try:
+        return codec.loads(ClusterState, (membership.directory / _COPY).read_bytes(), lenient=True)
+    except (OSError, codec.CodecError):
+        return None
+
+
+# -------------------------------------------------------------------- the store
+
+
+class ClusterStore(Closing):
+    """A member's access to etcd. Thread-safe. `patience` and `timeout` are those of EtcdClient.
+
+    Methods that use etcd raise EtcdError. A write that has raised it may still be applied later.
+    """
+
+    def __init__(self, membership: Membership, *, patience: float = 0.0, timeout: float = etcd.TIMEOUT) -> None:
+        self.membership = membership
+        self.client = EtcdClient(membership.endpoints, membership.directory, patience=patience, timeout=timeout)
+        self._reading = threading.Lock()  # serializes reads, so that the fields below never go back
+        self._snapshot: Snapshot | None = None  # the last one of the pinned cluster
+        self._state: ClusterState | None = None  # decoded from it
+        self._restored: Problem | None = None  # set while the last read has found another cluster
+
+    def close(self) -> None:
+        self.client.close()
+
+    def health(self) -> tuple[MemberHealth, ...]:
+        """Query all members concurrently. Raises nothing."""
+        return self.client.health(self.membership.cluster_id)
+
+    def cached(self) -> ClusterState | None:
+        """Return the last state that was read, or else the copy on disk, or else None. Does not use etcd."""
+        return self._state or read_copy(self.membership)
+
+    def read(self) -> ClusterState:
+        """Read the state linearizably, and update the copy on disk. While nothing changes, the same object is returned.
+
+        If etcd was restored or rebuilt, its content is ignored: the result is cached() with `frozen` set. After
+        `cluster recover`, the new cluster ID is pinned.
+        """
+        with self._reading:
+            pinned = self.membership.cluster_id
+            try:
+                snapshot = read_snapshot(self.client, pinned, self._snapshot)
+            except ForeignClusterError as error:
+                snapshot = read_snapshot(self.client, error.cluster_id)
+            self._restored = _restore_problem(snapshot, pinned)
+            if self._restored:
+                self._state = self.cached()
+                return replace(self._state or ClusterState(), frozen=self._restored)
+            if snapshot.cluster_id != pinned:
+                self._pin(snapshot.cluster_id)
+            if not self._state or not self._snapshot or snapshot.values != self._snapshot.values:
+                self._state = decode_state(snapshot.values)
+                self._save_copy(self._state)
+            self._snapshot = snapshot
+            return self._state
+
+    def swap(self, uuid: str, old: ClusterRecord, new: ClusterRecord) -> ClusterRecord:
+        """Replace the guest's record if it equals `old`. Return the record that is now in etcd, which is never `old`.
+
+        Raises EtcdError also if the cluster or the guest is frozen, or if `new` names a host that is not a member.
+        """
+        conditions = [
+            *(etcd.equals(frozen_key(each), None) for each in (None, uuid)),
+            *(etcd.exists(host_key(host)) for host in (new.owner, new.standby) if host),
+        ]
+        found = self._replace(record_key(uuid), old, new, conditions)
+        if found == old:
+            raise EtcdError(self._refusal(uuid))
+        return found
+
+    def update_spec(self, uuid: str, old: GuestSpec, new: GuestSpec) -> GuestSpec:
+        """Replace the guest's spec if it equals `old`. Return the spec that is now in etcd."""
+        return self._replace(spec_key(uuid), old, new)
+
+    def update_host(self, old: Host, new: Host) -> Host:
+        """Replace a host's entry if it equals `old`. Return the entry that is now in etcd."""
+        return self._replace(host_key(old.id), old, new)
+
+    def add_guest(self, uuid: str, guest: Guest) -> Guest:
+        """Add a guest unless its UUID is known. Return the guest that is now in etcd. Raises EtcdError also if the
+        cluster is frozen, or if the owner is not a member.
+        """
+        keys = f"{GUESTS}{uuid}/"
+        reply = self._write(
+            [etcd.equals(keys, None), etcd.equals(FROZEN, None), etcd.exists(host_key(guest.record.owner))],
+            [etcd.put(spec_key(uuid), codec.dumps(guest.spec)), etcd.put(record_key(uuid), codec.dumps(guest.record))],
+            [etcd.get(keys)],
+        )
+        found = guest if reply.succeeded else decode_state(reply.ranges[0].values).guests.get(uuid)
+        if found is None:
+            raise EtcdError(self._refusal(uuid))
+        return found
+
+    def freeze(self, reason: Problem, uuid: str | None = None) -> None:
+        """Forbid swaps of one guest, or of all, until `cluster recover`. An earlier reason is kept."""
+        key = frozen_key(uuid)
+        self._write([etcd.equals(key, None)], [etcd.put(key, codec.dumps(reason))])
+
+    def _write(
+        self, conditions: Sequence[Clause], changes: Sequence[Clause], otherwise: Sequence[Clause] = ()
+    ) -> etcd.Reply:
+        if problem := self._restored:
+            raise EtcdError(problem)
+        return write(self.client, self.membership.cluster_id, conditions, changes, otherwise)
+
+    def _replace(self, key: str, old: T, new: T, conditions: Sequence[Clause] = ()) -> T:
+        """Compare and swap, and return the value that is now in etcd."""
+        known = self._snapshot.values if self._snapshot else {}
+        raw = known[key] if decode(type(old), key, known) == old else codec.dumps(old)
+        while True:
+            change = etcd.put(key, updated(raw, old, new))
+            reply = self._write([etcd.equals(key, raw), *conditions], [change], [etcd.get(key)])
+            if reply.succeeded:
+                return new
+            values = reply.ranges[0].values
+            found = decode(type(old), key, values)
+            if found is None:
+                raise EtcdError(_unreadable(key))
+            if found != old or values[key] == raw:
+                return found
+            raw = values[key]  # the same value, as another release encodes it
+
+    def _refusal(self, uuid: str) -> Problem:
+        """Return why a condition of a write for this guest was false."""
+        state = self.read()
+        return (
+            state.frozen
+            or state.frozen_guests.get(uuid)
+            or Problem(
+                "host-removed",
+                "The guest's record was not changed, because it would name a host that is not a member of the cluster.",
+                "Run `checkpointd cluster join` on that host.",
+            )
+        )
+
+    def _pin(self, cluster_id: str) -> None:
+        log.warning("etcd was recovered. Its cluster ID is now %s.", cluster_id)
+        self.membership = replace(self.membership, cluster_id=cluster_id)
+        try:
+            self.membership.save()
+        except OSError as error:  # the next process derives the same ID from etcd
+            log.warning("Cannot store the cluster ID in %s: %s.", self.membership.directory, error.strerror)
+
+    def _save_copy(self, state: ClusterState) -> None:
+        """Replace the copy on disk. It is not synced, because a failover waits for this, and the copy is only a cache.
+        Commands write it too, so the temporary file has a unique name.
+        """
+        directory = self.membership.directory
+        try:
+            with tempfile.TemporaryDirectory(dir=directory) as temporary:
+                with open(f"{temporary}/{_COPY}", "wb") as file:
+                    file.write(codec.dumps(state))
+                os.replace(file.name, directory / _COPY)
+        except OSError as error:
+            log.warning("Cannot write %s: %s. The copy of etcd is out of date.", directory / _COPY, error.strerror)
+
+
+def _restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
+    """Return why a host that has pinned this cluster ID may not use the snapshot, or None."""
+    identity = snapshot.identity
+    if identity and identity.cluster_id == snapshot.cluster_id:
+        trusted = pinned in (identity.cluster_id, *identity.predecessors)
+        return None if trusted else etcd.restored(snapshot.cluster_id, pinned)
+    if snapshot.cluster_id != pinned:
+        return etcd.restored(snapshot.cluster_id, pinned)
+    return Problem(
+        etcd.RESTORED,
+        "The content of etcd was deleted, or restored from a backup. Running guests continue, but none can fail over.",
+        "Run `checkpointd cluster recover` on one host.",
+    )
