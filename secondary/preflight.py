@@ -106,7 +106,7 @@ def answer(
         guest_here=guest_here,
         starts_at_boot=hypervisor.starts_at_boot(check.uuid, check.name),
         start_problem=hypervisor.check_can_restore(check.config)
-        or _check_disks(check, options, hypervisor)
+        or check_disks(check, options, hypervisor)
         or (None if split_brain else overwrite)
         or facts.problem,
         unverified="; ".join(hypervisor.unverified(check.config)),
@@ -138,7 +138,7 @@ def _check_overwrite(
     return None
 
 
-def _check_disks(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor) -> Problem | None:
+def check_disks(check: CheckRequest, options: SecondaryOptions, hypervisor: Hypervisor) -> Problem | None:
     """Check that this host has volumes and journal space for the guest's replicated disks."""
     if not check.volumes:
         return None

@@ -13,17 +13,8 @@ from enum import StrEnum
 from checkpointd.ha.cluster_record import StoredRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.domain_info import DomainState as DomainState
 from checkpointd.util.problem import Problem
-
-
-class DomainState(StrEnum):
-    """The guest's domain on this host. A secondary's warm domain does not count."""
-
-    ABSENT = "absent"
-    RUNNING = "running"  # also while it is suspended for a checkpoint
-    PAUSED = "paused"
-    ENDED = "ended"  # it has shut down, and was neither destroyed nor restarted
-    UNKNOWN = "unknown"  # it is being created or destroyed, or the hypervisor does not respond
 
 
 class EngineState(StrEnum):

@@ -121,6 +121,11 @@ def default_run_dir() -> Path:
     return Path("/tmp") / f"checkpointd-{os.geteuid()}"  # noqa: S108
 
 
+def log_file(state_dir: Path, name: str) -> Path:
+    """Return the log of a process that the agent has started without systemd."""
+    return state_dir / "logs" / f"{name}.log"
+
+
 def private(directory: Path) -> Path:
     """Create `directory` if it is missing, and return it. Raises StateError if other users could write to it."""
     try:

@@ -101,7 +101,11 @@ class OwnershipStore:
 
     def records(self) -> list[Ownership]:
         """Return every record, in the order of UUIDs. Raises StateError."""
-        return [self.load(path.stem) for path in sorted(self._directory.glob(f"*{_SUFFIX}"))]
+        return [self.load(uuid) for uuid in self.uuids()]
+
+    def uuids(self) -> list[str]:
+        """Return the UUID of each guest that has a record, in order."""
+        return sorted(path.stem for path in self._directory.glob(f"*{_SUFFIX}"))
 
     def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
         """Atomically and durably replace a guest's record by `change` of it, and return the new one. `always`: write it

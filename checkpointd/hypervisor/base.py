@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 # Re-exported for the users of this interface.
-from checkpointd.util.domain_info import DomainInfo as DomainInfo  # noqa: TC001
-from checkpointd.util.domain_info import EndReason as EndReason  # noqa: TC001
-from checkpointd.util.domain_info import HostIdentity as HostIdentity  # noqa: TC001
+from checkpointd.util.domain_info import DomainInfo as DomainInfo
+from checkpointd.util.domain_info import DomainState as DomainState
+from checkpointd.util.domain_info import EndReason as EndReason
+from checkpointd.util.domain_info import HostIdentity as HostIdentity
 from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
@@ -69,6 +70,17 @@ class SavedConfig:
 
     text: str  # JSON
     max_pages: int | None = None  # memory limit of the recreated domain; None: no limit
+
+
+@dataclass(frozen=True, slots=True)
+class LocalGuest:
+    """The state of one guest on this host."""
+
+    state: DomainState = DomainState.ABSENT
+    info: DomainInfo | None = None  # of its domain, possibly without the toolstack's configuration; None: there is none
+    end: EndReason | None = None  # with ENDED and ABSENT: why its last domain has ended, if that is known
+    output_blocked: bool = False  # the domain's output may be buffered
+    abandoned: bool = False  # it is PAUSED because a dead engine has left it suspended
 
 
 class EngineSupervisor(Protocol):
@@ -295,6 +307,45 @@ class Hypervisor(Protocol):
 
     def destroy(self, info: DomainInfo) -> None:
         """Destroy the domain immediately, like a power failure. Raises HypervisorError."""
+        ...
+
+    # ------------------------------------------------------------ for the cluster's agent
+
+    def guests(self) -> dict[str, LocalGuest]:
+        """Return each guest that has a domain here, or has had one since this host booted, by UUID. A guest that is
+        between two domains, as in a reboot, is UNKNOWN. Starts no process, and takes at most a fraction of a second.
+        Thread-safe. Raises HypervisorError.
+        """
+        ...
+
+    def clear_end(self, uuid: str) -> None:
+        """Delete the record of why the guest's last domain has ended."""
+        ...
+
+    def pause(self, info: DomainInfo) -> None:
+        """Pause the domain until resume(). Idempotent. Raises HypervisorError."""
+        ...
+
+    def resume(self, info: DomainInfo) -> None:
+        """Let a domain run that is paused, or that an engine has left suspended. No engine may be attached. Output
+        buffering stays as it is. Idempotent. Raises HypervisorError.
+        """
+        ...
+
+    def remove(self, uuid: str) -> None:
+        """Destroy the guest's domain in whatever state it is, so that nothing restarts it, and wait until its volumes
+        are closed. Includes clear_end(). Idempotent. Raises HypervisorError.
+        """
+        ...
+
+    def boot(self, info: DomainInfo, state_dir: Path) -> None:
+        """Boot a guest from its volumes, through the start gate. `info`: from find() on any host. The domain outlives
+        this process. May take minutes. Raises HypervisorError.
+        """
+        ...
+
+    def free_memory(self) -> int:
+        """Return the bytes that are available both to a replica and to a domain. Raises HypervisorError."""
         ...
 
     # ------------------------------------------------------------ replicas

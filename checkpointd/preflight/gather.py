@@ -51,6 +51,12 @@ _LIBRARY: Final = re.compile(r"/(libxen(?:ctrl|guest|foreignmemory|evtchn|device
 
 def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
     """Gather all available facts. `timeout`: see query_secondary()."""
+    facts, generations = gather_local(options)
+    return _with_peer(facts, options, timeout, generations)
+
+
+def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
+    """Gather the facts of this host and the guest. Also returns the generations that a primary would send."""
     kind = options.hypervisor
     if kind == "auto":
         kind = "xen" if versions.is_dom0() else "embedded"
@@ -92,7 +98,7 @@ def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
         facts = replace(facts, libraries=libraries, domain=_domain(hypervisor, options))
         if isinstance(facts.domain, DomainFacts):
             generations = _generations(hypervisor, options.state_dir, facts.domain.info)
-    return _with_peer(facts, options, timeout, generations)
+    return facts, generations
 
 
 def xen_libraries(maps: Path = Path("/proc/self/maps")) -> tuple[str, ...]:

@@ -98,7 +98,7 @@ def _versions(reply: CheckReply, facts: Facts) -> CheckResult:
         return refused(name, "hypervisor-mismatch", message, "Use the same --hypervisor on both hosts.")
     if facts.hypervisor != "xen" or isinstance(local, CheckpointdError | None):
         return ok(name, f"Both hosts run checkpointd {reply.release}.")
-    if _version(reply.xen) < _version(local.xen):
+    if parse_version(reply.xen) < parse_version(local.xen):
         return refused(
             name,
             "peer-xen-older",
@@ -109,7 +109,8 @@ def _versions(reply: CheckReply, facts: Facts) -> CheckResult:
     return check_xen_version(name, reply.xen, facts.tested, allowed=facts.config.unsafe_untested_xen)
 
 
-def _version(text: str) -> tuple[int, ...]:
+def parse_version(text: str) -> tuple[int, ...]:
+    """Return the numbers of a version such as "4.17", for comparisons."""
     return tuple(int(part) for part in text.split(".") if part.isdecimal())
 
 
@@ -198,7 +199,7 @@ def _device_model(facts: Facts, reply: CheckReply) -> CheckResult:
             "One of the hosts does not report its QEMU version.",
             "The other host needs the same or a later version. Compare `/usr/libexec/xen-qemu-system-i386 --version`.",
         )
-    if _version(reply.emulator) < _version(local):
+    if parse_version(reply.emulator) < parse_version(local):
         return refused(
             name,
             "peer-qemu-older",

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from checkpointd.util.errors import CheckpointdError, HypervisorError
+from checkpointd.util.errors import CheckpointdError, HypervisorError, problem_of
 
 MIB: Final = 1 << 20
 # Bytes of metadata for each pfn of the p2m, holes included: up to twelve bitmaps, and the table of mapped extents.
@@ -53,9 +52,8 @@ def refused(
 
 
 def failed(name: str, error: CheckpointdError) -> CheckResult:
-    """Return the refusal for a fact that could not be gathered. Its code is the error's class: "key-file-error"."""
-    code = re.sub(r"(?<=.)(?=[A-Z])", "-", type(error).__name__).lower()
-    return refused(name, code, str(error), "", type(error))
+    """Return the refusal for a fact that could not be gathered."""
+    return refused(name, problem_of(error).code, str(error), "", type(error))
 
 
 def mib(nbytes: int) -> str:

@@ -37,6 +37,16 @@ _Settings: TypeAlias = Annotated[
 ]
 
 
+class DomainState(StrEnum):
+    """A guest's domain on one host. A secondary's warm domain does not count."""
+
+    ABSENT = "absent"
+    RUNNING = "running"  # also while it is suspended for a checkpoint
+    PAUSED = "paused"
+    ENDED = "ended"  # it has shut down, and was neither destroyed nor restarted
+    UNKNOWN = "unknown"  # it is being created or destroyed, or the hypervisor does not respond
+
+
 class EndReason(StrEnum):
     """Why a domain has ended. Only HOST_LOST causes a failover."""
 

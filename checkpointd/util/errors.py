@@ -7,7 +7,10 @@ signal n. A test keeps them unique.
 
 from __future__ import annotations
 
+import re
 from typing import ClassVar, Final
+
+from checkpointd.util.problem import Problem
 
 # The remedy for a native library that is missing or of another release.
 REINSTALL_HINT: Final = "Reinstall checkpointd (docs/guide/install.md). In a development checkout, run deploy/setup."
@@ -159,3 +162,8 @@ class EngineStalledError(CheckpointdError):
     """The primary stalled and exited so that the guest can resume. The guest's output remains blocked."""
 
     exit_code = 70  # EX_SOFTWARE of sysexits(3): the engine itself is at fault
+
+
+def problem_of(error: CheckpointdError) -> Problem:
+    """Return an error as a Problem. Its code is the error's class: "key-file-error"."""
+    return Problem(re.sub(r"(?<=.)(?=[A-Z])", "-", type(error).__name__).lower(), str(error))

@@ -7,6 +7,7 @@ import os
 import select
 import signal
 import time
+from contextlib import closing
 from functools import cache
 from pathlib import Path
 
@@ -160,6 +161,20 @@ def kill(identity: HostIdentity) -> None:
         pass  # the process has ended meanwhile
     finally:
         os.close(pidfd)
+
+
+def kill_and_wait(identity: HostIdentity, timeout: float, grace: float = 0.0) -> bool:
+    """Give a process `grace` s to exit, then kill it. Returns whether it has exited `timeout` s after that."""
+    with closing(ProcessWatch(identity)) as watch:
+        if watch.gone(grace):
+            return True
+        kill(identity)
+        return bool(watch.gone(timeout))
+
+
+def is_alive(identity: HostIdentity) -> bool:
+    """Return whether the process that `identity` names is running in this container."""
+    return start_time(identity.pid) == identity.start_time and identity.boot_id == boot_id()
 
 
 def open_pidfd(identity: HostIdentity) -> int | None:

@@ -6,14 +6,22 @@ import ctypes
 import logging
 import os
 import select
+import subprocess
 import sys
+import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from checkpointd.util.fs import make_private_directory
+
 if TYPE_CHECKING:
-    import subprocess
+    from collections.abc import Callable, Mapping, Sequence
 
 log = logging.getLogger(__name__)
+
+LOG_ROTATE = 1 << 20  # bytes; a longer log is renamed at the next start, so that a crash loop cannot fill the disk
+LOG_TAIL = 2048  # bytes; enough for one error message
 
 
 def module_command(name: str, *arguments: str) -> tuple[str, ...]:
@@ -23,6 +31,45 @@ def module_command(name: str, *arguments: str) -> tuple[str, ...]:
     source tree there may be another release than the installed one.
     """
     return (sys.executable, "-P", "-m", name, *arguments)
+
+
+def start_detached(
+    command: Sequence[str], log_file: Path, variables: Mapping[str, str], exited: Callable[[], object] = lambda: None
+) -> subprocess.Popen[bytes]:
+    """Start a process that outlives this one, with its output appended to `log_file`, and with `variables` added to its
+    environment. A thread reaps it, and then calls `exited`. Raises OSError.
+    """
+    make_private_directory(log_file.parent)
+    with suppress(FileNotFoundError):
+        if log_file.stat().st_size > LOG_ROTATE:
+            log_file.rename(f"{log_file}.old")
+    inherited = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    with log_file.open("ab") as output:
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            env={**inherited, **variables},
+            process_group=0,  # Ctrl-C in this process's terminal must not reach it
+        )
+
+    def reap() -> None:
+        process.wait()
+        exited()
+
+    threading.Thread(target=reap, name="reaper", daemon=True).start()
+    return process
+
+
+def last_message(log_file: Path) -> str:
+    """Return the last line of a log, with its indented continuation lines; "": the log is empty or unreadable."""
+    try:
+        with log_file.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - LOG_TAIL))
+            return file.read().decode(errors="replace").replace("\n  ", " ").strip().rpartition("\n")[2]
+    except OSError:
+        return ""
 
 
 def wait_until_ready(process: subprocess.Popen[bytes], token: bytes, timeout: float) -> int | None:

@@ -98,6 +98,7 @@ def build(guest: BootConfig) -> GuestHost:
             },
             disks={volume.NAME: guest.disk} if guest.disk else {},
         )
+        domain_dir.record(info.uuid)
         _check_start_gate(guest, replace(info, host=domain_dir.identity()))
         memory_fd = os.memfd_create(f"checkpointd-guest-{domain_dir.domid}", os.MFD_CLOEXEC)
         try:

@@ -4,6 +4,11 @@ lock         locked (flock) by the host, so the directory is free as soon as the
 control      the host's control socket (protocol.py)
 domain.json  the guest's DomainInfo, for discovery
 input.log    the guest's input log (inputlog.py). It is kept for replay; the next host renames it to input.log.old
+
+The namespace's directory has further files for each guest, because its domid changes:
+
+UUID.last         its last domain (LastDomain)
+UUID.TIME.inputs  a second name of the input log of the domain that started at TIME, in ns since 1970
 """
 
 from __future__ import annotations
@@ -11,11 +16,13 @@ from __future__ import annotations
 import fcntl
 import os
 import shlex
+import time
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from checkpointd.daemon import paths
-from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DOMID_MAX
 from checkpointd.util.errors import DomainBusyError
@@ -26,6 +33,28 @@ from checkpointd.util.proc import HostIdentity, identify
 def namespace_directory(namespace: str, run_dir: Path | None = None) -> Path:
     """Return the directory of a namespace. The path is absolute, because socket paths go to other processes."""
     return (run_dir or paths.run_dir()).absolute() / "embedded" / namespace
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class LastDomain:
+    """The process that has last begun to build a domain of a guest in a namespace, and how that domain has ended."""
+
+    host: HostIdentity
+    end: EndReason | None = None  # None: it has not ended, or the process was killed
+
+
+def last_domain_file(namespace: Path, uuid: str) -> Path:
+    return namespace / f"{uuid}.last"
+
+
+def read_last_domains(namespace: Path) -> dict[str, LastDomain]:
+    """Return the last domain of each guest in a namespace, by UUID."""
+    found = {}
+    for path in namespace.glob("*.last"):
+        with suppress(OSError, codec.CodecError):  # removed meanwhile
+            found[path.stem] = codec.loads(LastDomain, path.read_bytes())
+    return found
 
 
 class DomainDir:
@@ -81,6 +110,16 @@ class DomainDir:
         temporary = self.domain_json.with_suffix(".new")
         temporary.write_bytes(codec.dumps(info))
         temporary.rename(self.domain_json)
+
+    def record(self, uuid: str, end: EndReason | None = None) -> None:
+        """Record that this process builds a domain of the guest, or why that domain has ended. Raises OSError."""
+        temporary = self.directory / "last.new"
+        temporary.write_bytes(codec.dumps(LastDomain(self.identity(), end)))
+        temporary.rename(last_domain_file(self.directory.parent, uuid))
+
+    def keep_input_log(self, uuid: str) -> None:
+        """Give the input log a name that later domains with this domid do not take. Raises OSError."""
+        os.link(self.input_log, self.directory.parent / f"{uuid}.{time.time_ns()}.inputs")
 
     def close(self) -> None:
         """Release the directory. The input log is kept."""

@@ -179,6 +179,7 @@ class GuestHost:
         self._listener = protocol.listen(self.domain_dir.control)
         self._watch(self._listener, self._accept)
         self._watch_fd(self._pointer.done, self._on_guest_event)
+        self.domain_dir.keep_input_log(self.info.uuid)
         check(lib.host_start(self._pointer, paused), "Cannot start the guest")
         self.domain_dir.publish(self._info())
         failpoints.point("host.started")
@@ -202,6 +203,8 @@ class GuestHost:
 
     def close(self) -> None:
         """Free the guest. Released output is still sent; buffered output is lost."""
+        with suppress(OSError):  # without the reason, the guest counts as lost with its host
+            self.domain_dir.record(self.info.uuid, self.ended())
         lib.host_end(self._pointer, lib.END_DESTROYED)  # does nothing to a guest that has ended
         self._detach()  # first, because the engine reads the reason as soon as its connection closes
         for key in list(self._selector.get_map().values()):

@@ -4,28 +4,41 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import paths
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainState, EndReason, LocalGuest, NoCompleteCheckpointError
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.embedded import incoming, toolstack, volume
+from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
-from checkpointd.hypervisor.embedded.domain_dir import namespace_directory, read_all, read_domains
+from checkpointd.hypervisor.embedded.domain_dir import (
+    last_domain_file,
+    namespace_directory,
+    read_all,
+    read_domains,
+    read_last_domains,
+)
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
-from checkpointd.util.errors import NoSuchDomainError, StateError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
+from checkpointd.util.proc import is_alive, kill_and_wait
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import DomainInfo, EndReason, ReplicaView
+    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
+    from checkpointd.hypervisor.embedded.domain_dir import LastDomain
+
+QUERY_TIMEOUT = 0.5  # s for all hosts to report their guests' states; one normally takes a millisecond
+DESTROY_GRACE = 2.0  # s for a host to accept a destroy request, and again to close its disk, before it is killed
+KILL_TIMEOUT = 30.0  # s; a killed host has exited by then, unless its disk hangs
 
 
 class EmbeddedRestorer:
@@ -183,6 +196,74 @@ class EmbeddedHypervisor:
 
     def destroy(self, info: DomainInfo) -> None:
         toolstack.destroy(info)
+
+    def guests(self) -> dict[str, LocalGuest]:
+        domains = self.domains()
+        states = toolstack.query_all(domains, QUERY_TIMEOUT)
+        # Read after the domains: a host writes this file before it publishes a domain, and before it withdraws one.
+        found = {uuid: self._without_domain(uuid, last) for uuid, last in read_last_domains(self.namespace).items()}
+        for info in domains:
+            if (view := states.get(info.domid)) is None:
+                found[info.uuid] = LocalGuest(DomainState.UNKNOWN, info, output_blocked=True)
+            else:
+                state = DomainState.PAUSED if view.paused else DomainState.RUNNING
+                found[info.uuid] = LocalGuest(state, view.info, output_blocked=view.buffering)
+        return found
+
+    def _without_domain(self, uuid: str, last: LastDomain) -> LocalGuest:
+        """Return the state of a guest that has no published domain. While its last host process is alive, that process
+        is building a domain, rebooting, or closing the disk.
+        """
+        if is_alive(last.host):
+            return LocalGuest(DomainState.UNKNOWN)
+        if last.end is None and read_last_domains(self.namespace).get(uuid) != last:  # it has just exited
+            return LocalGuest(DomainState.UNKNOWN)
+        return LocalGuest(end=last.end or EndReason.HOST_LOST)
+
+    def clear_end(self, uuid: str) -> None:
+        last = read_last_domains(self.namespace).get(uuid)
+        if last is not None and not is_alive(last.host):
+            last_domain_file(self.namespace, uuid).unlink(missing_ok=True)
+
+    def pause(self, info: DomainInfo) -> None:
+        toolstack.pause(info)
+
+    def resume(self, info: DomainInfo) -> None:
+        toolstack.unpause(info)
+
+    def remove(self, uuid: str) -> None:
+        """See Hypervisor. A host that is hung, or waits at the start gate, is killed."""
+        graces = {last.host: 0.0} if (last := read_last_domains(self.namespace).get(uuid)) else {}
+        for info in self.domains():
+            if info.uuid == uuid:
+                graces[info.host] = 0.0
+                with suppress(HypervisorError):
+                    toolstack.destroy(info, DESTROY_GRACE)
+                    graces[info.host] = DESTROY_GRACE
+        for host, grace in graces.items():
+            if not kill_and_wait(host, KILL_TIMEOUT, grace) and is_alive(host):
+                raise HypervisorError(
+                    f"The guest's host (pid {host.pid}) has not exited {KILL_TIMEOUT:g} s after SIGKILL. Check the "
+                    "kernel log."
+                )
+        self.clear_end(uuid)
+
+    def boot(self, info: DomainInfo, state_dir: Path) -> None:
+        guest = BootConfig(
+            namespace=str(self.namespace),
+            program=str(info.config["program"]),
+            memory=info.nr_pfns * PAGE_SIZE,
+            disk=info.disks.get(volume.NAME, 0),
+            uuid=info.uuid,
+            name=info.name,
+            address=str(info.config["address"]),
+            output_limit=int(info.config["output_limit"]),
+            state_dir=str(state_dir),
+        )
+        toolstack.create_detached(guest, paths.log_file(state_dir, f"guest-{info.uuid}"))
+
+    def free_memory(self) -> int:
+        return available_memory()
 
     def require_secondary_host(self) -> None:
         """Do nothing: any host can be the secondary for embedded guests."""

@@ -197,6 +197,7 @@ def _claim(namespace: Path, domid: int) -> DomainDir:
 def _build(build: HostConfig, namespace: Path) -> GuestHost:
     domain_dir = _claim(namespace, build.info.domid)
     try:
+        domain_dir.record(build.info.uuid)
         # Redirect standard output and error to a file, because they have no reader.
         with (domain_dir.directory / "host.log").open("ab") as file:
             os.dup2(file.fileno(), 1)

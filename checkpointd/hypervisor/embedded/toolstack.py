@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import subprocess
-from contextlib import closing
+import time
+from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,14 +15,18 @@ from checkpointd.hypervisor.embedded import protocol
 from checkpointd.hypervisor.embedded.domain_dir import read_domains
 from checkpointd.util import codec
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.spawn import module_command
+from checkpointd.util.proc import is_stopped
+from checkpointd.util.spawn import last_message, module_command, start_detached
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from checkpointd.hypervisor.embedded.boot import BootConfig
 
 BALLOON_BATCH = 4096  # pfns per request: less than 48 KiB of JSON, which is within MESSAGE_MAX
+BOOT_TIMEOUT = 60.0  # s; a host starts within a second, unless the start gate waits for an unreachable peer
+BOOT_POLL = 0.02  # s; a new domain raises no event
+_PERSISTENT = (".disk", ".inputs")  # the files of a namespace that survive a power failure
 
 
 def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
@@ -46,6 +51,43 @@ def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
     # Find the guest by pid, because the process may have chosen the domid.
     domains = read_domains(Path(guest.namespace))
     return process, next(info for info in domains if info.host.pid == process.pid)
+
+
+def create_detached(guest: BootConfig, log_file: Path) -> None:
+    """Boot a guest in a process that outlives this one, and return once it runs. Raises HypervisorError."""
+    command = module_command("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(guest)))
+    try:
+        process = start_detached(command, log_file, {})
+    except OSError as error:
+        raise HypervisorError(
+            f"Cannot start the host process of {guest.name}: {error}. Check this host's free memory and disk space."
+        ) from error
+    deadline = time.monotonic() + BOOT_TIMEOUT
+    while not any(info.host.pid == process.pid for info in read_domains(Path(guest.namespace))):
+        if time.monotonic() >= deadline:
+            process.kill()
+        if process.returncode is not None:
+            cause = last_message(log_file) if process.returncode > 0 else ""
+            raise HypervisorError(cause or f"The host process of {guest.name} has ended. See {log_file}.")
+        time.sleep(BOOT_POLL)
+
+
+def erase_volatile(run_dir: Path) -> None:
+    """Delete what a power failure would: all in `run_dir` except the guests' disks and input logs. The host's processes
+    must have been killed.
+    """
+    for path in sorted(run_dir.rglob("*"), reverse=True):  # the files of a directory come before it
+        if path.is_dir():
+            with suppress(OSError):  # it has persistent files, or is a mount point
+                path.rmdir()
+        elif path.suffix not in _PERSISTENT:
+            path.unlink()
+
+
+def input_logs(run_dirs: Iterable[Path], uuid: str) -> list[Path]:
+    """Return the input logs of all domains that a guest has had below these run directories, oldest first."""
+    found = (path for run_dir in run_dirs for path in run_dir.glob(f"embedded/*/{uuid}.*.inputs"))
+    return sorted(found, key=lambda path: int(path.name.split(".")[1]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +117,28 @@ def _request(info: DomainInfo, request: protocol.Message, timeout: float) -> pro
 
 def query(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> EmbeddedGuestState:
     """Ask a guest's host for the state of the guest."""
-    fields = _request(info, {"op": "info"}, timeout)
+    return _state_of(_request(info, {"op": "info"}, timeout))
+
+
+def query_all(domains: Iterable[DomainInfo], timeout: float) -> dict[int, EmbeddedGuestState]:
+    """Query several hosts concurrently, and return the replies that arrive within `timeout` s, by domid."""
+    deadline, connections, states = time.monotonic() + timeout, {}, {}
+    with ExitStack() as stack:
+        for info in domains:
+            if not is_stopped(info.host.pid):
+                with suppress(OSError):
+                    connection = stack.enter_context(protocol.connect(Path(info.host.control), 0))
+                    protocol.send(connection, {"op": "info"})
+                    connections[info.domid] = connection
+        for domid, connection in connections.items():
+            connection.settimeout(max(0, deadline - time.monotonic()))
+            with suppress(OSError):
+                if reply := protocol.receive(connection):
+                    states[domid] = _state_of(reply[0])
+    return states
+
+
+def _state_of(fields: protocol.Message) -> EmbeddedGuestState:
     return EmbeddedGuestState(**{**fields, "info": codec.decode(DomainInfo, fields["info"])})
 
 

@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import threading
 import uuid as uuids
+from contextlib import closing
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, EndReason
+from checkpointd.hypervisor.base import DomainInfo, DomainState, EndReason, LocalGuest
+from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.xen import eligibility, inspection, versions
 from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
+from checkpointd.hypervisor.xen.last_domain import LastDomains
 from checkpointd.hypervisor.xen.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
-from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
+from checkpointd.net import state as output_state
 from checkpointd.net.checks import check_host
 from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
@@ -34,6 +39,7 @@ if TYPE_CHECKING:
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
+PAUSES_MAX: Final = 255  # Xen counts pauses, and refuses more than this
 
 
 class XenHypervisor:
@@ -50,6 +56,7 @@ class XenHypervisor:
         self._libs = open_libs(untested=allow.untested)
         self._domains: LocalXenDomains | None = None  # see _xl_domains()
         self._builders = threading.Semaphore(BUILDERS)  # shared by the restorers of all guests
+        self._last = LastDomains(run_dir / "xen")
 
     @property
     def name(self) -> str:
@@ -128,10 +135,94 @@ class XenHypervisor:
         return None
 
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
+        if reason is not None:
+            self._last.ended(info.uuid, reason)
         lifecycle.handle_shutdown(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
 
     def destroy(self, info: DomainInfo) -> None:
         self._xl_domains().destroy(info.domid, DESTROY_TIMEOUT)
+
+    def guests(self) -> dict[str, LocalGuest]:
+        with self._last.listing():
+            found: dict[str, LocalGuest] = {}
+            with closing(Xenstore(self._libs)) as store:
+                for domain in each_domain(self._libs):
+                    info = self._describe(domain, store)
+                    guest = self._state(domain, info)
+                    # A dying domain may linger beside the guest's next one.
+                    if guest and (info.uuid not in found or not domain.flags & lib.XEN_STATE_DYING):
+                        found[info.uuid] = guest
+            return self._last.complete(found)
+
+    def _state(self, domain: Any, info: DomainInfo) -> LocalGuest | None:
+        """Return the state of the domain with this `struct xen_dominfo *`; None: it is only a copy of a guest."""
+        paused, dying = domain.flags & lib.XEN_STATE_PAUSED, domain.flags & lib.XEN_STATE_DYING
+        unstarted = paused and not domain.cpu_time  # libxl is building it, and unpauses it last
+        if info.name.endswith(migration_detect.AWAY) or (unstarted and info.name.endswith(migration_detect.INCOMING)):
+            return None
+        if (paused and IncomingFiles(self._run_dir / "xen").is_copy(info.uuid, info.domid)) or (unstarted and dying):
+            return None
+        if dying and info.name == migration_detect.NAMELESS:
+            return None  # libxl has removed its devices. Xen keeps it while any process has a page of it mapped
+        if unstarted or dying or info.name == migration_detect.NAMELESS:
+            return LocalGuest(DomainState.UNKNOWN, info)
+        if reason := end_reason(domain.flags):
+            return LocalGuest(DomainState.ENDED, info, reason)
+        abandoned = False
+        if not paused and lib.xen_is_suspended(domain):
+            engine = engine_state.load(self._run_dir, info.domid)
+            abandoned = engine is not None and not engine.engine_running
+            paused = abandoned or engine is None
+        output = output_state.load(output_state.path_of(self._run_dir, info.domid))
+        blocked = output is not None and output.uuid == info.uuid and bool(output.links)
+        state = DomainState.PAUSED if paused else DomainState.RUNNING
+        return LocalGuest(state, info, output_blocked=blocked, abandoned=abandoned)
+
+    def clear_end(self, uuid: str) -> None:
+        self._last.clear(uuid)
+
+    def pause(self, info: DomainInfo) -> None:
+        if not self._is_paused(info):  # Xen counts pauses
+            self._xl_domains().pause(info.domid)
+
+    def resume(self, info: DomainInfo) -> None:
+        with closing(cleanup.XenDomainOps(untested=self._allow.untested)) as ops:
+            cleanup.recover(self._run_dir, info.domid, ops, timeout=0)  # refuses while an engine is attached
+            if self._is_suspended(info.domid):  # after a handover, no state file names the engine
+                cleanup.recover(self._run_dir, info.domid, ops, force=True, timeout=0)
+        for _ in range(PAUSES_MAX):
+            if not self._is_paused(info):
+                break
+            self._xl_domains().unpause(info.domid)
+        if self._is_suspended(info.domid):
+            raise HypervisorError(
+                f"Domain {info.domid} ({info.name}) stays suspended, because another program is saving or migrating "
+                "it. Wait for that program, or end it."
+            )
+
+    def remove(self, uuid: str) -> None:
+        """See Hypervisor. xl's monitor process takes no action for a domain that is destroyed."""
+        guest = self.guests().get(uuid)
+        if guest is not None and guest.info is not None:
+            lifecycle.run(("xl", "destroy", str(guest.info.domid)))
+        self.clear_end(uuid)
+
+    def boot(self, info: DomainInfo, state_dir: Path) -> None:
+        """See Hypervisor. The hotplug scripts run the start gate, with this host's state directory."""
+        self.require_allowed(info)
+        domains = self._xl_domains()
+        # The warm domain of a dead secondary has the guest's name and UUID.
+        UuidReservation(domains, IncomingFiles(self._run_dir / "xen"), info.uuid, XlTimeouts()).cancel()
+        for other in domains.all_of(info.uuid):
+            raise HypervisorError(
+                f"Domain {other.domid} ({other.name}) has the UUID of {info.name}, so the guest is not booted. If it "
+                f"is a leftover, run `xl destroy {other.domid}`."
+            )
+        self._last.ended(info.uuid, EndReason.REBOOT)  # UNKNOWN until the domain exists, also to the next agent
+        lifecycle.create(with_name(str(info.config["xl"]), info.name.removesuffix(migration_detect.INCOMING)))
+
+    def free_memory(self) -> int:
+        return min(available_memory(), inspection.free_memory())
 
     def require_secondary_host(self) -> None:
         requirements.require_fixed_dom0()
@@ -251,6 +342,13 @@ class XenHypervisor:
                 f"{prefix} It was suspended by another program: a save or migration is running, or was interrupted. "
                 f"If none is running, resume the guest with `checkpointd recover --domid {info.domid} --force`."
             )
+
+    def _is_paused(self, info: DomainInfo) -> bool:
+        """Raises NoSuchDomainError if the domid no longer belongs to this guest."""
+        for found in self._xl_domains().all_of(info.uuid):
+            if found.domid == info.domid:
+                return found.paused
+        raise NoSuchDomainError(f"Domain {info.domid} ({info.name}) no longer exists. See `xl list`.")
 
     def _is_suspended(self, domid: int) -> bool:
         state = ffi.new("struct xen_dominfo *")

@@ -175,19 +175,25 @@ def _opened() -> Iterator[_Xen]:
 def inspect_host() -> XenHostFacts:
     """Inspect this host. Raises HypervisorError."""
     with _opened() as xen:
-        info = _Physinfo()
-        if xen.ctrl.xc_physinfo(xen.handle, ctypes.byref(info)) < 0:
-            raise HypervisorError(
-                f"Cannot query Xen for the host's physical memory: {_reason()}. Check that `xl info` works, and run "
-                "as root in dom0."
-            )
+        free = _free_memory(xen)
         cpu = _policy(xen, xen.guest.xc_cpu_policy_get_system, _HVM_MAX)
-    return XenHostFacts(
-        max(0, info.free_pages - info.outstanding_pages) * PAGE_SIZE,
-        str(versions.running()),
-        cpu,
-        ballooned=not is_pv_dom0(),
-    )
+    return XenHostFacts(free, str(versions.running()), cpu, ballooned=not is_pv_dom0())
+
+
+def free_memory() -> int:
+    """Return the bytes that Xen has not assigned to any domain. Raises HypervisorError."""
+    with _opened() as xen:
+        return _free_memory(xen)
+
+
+def _free_memory(xen: _Xen) -> int:
+    info = _Physinfo()
+    if xen.ctrl.xc_physinfo(xen.handle, ctypes.byref(info)) < 0:
+        raise HypervisorError(
+            f"Cannot query Xen for the host's physical memory: {_reason()}. Check that `xl info` works, and run as "
+            "root in dom0."
+        )
+    return int(max(0, info.free_pages - info.outstanding_pages)) * PAGE_SIZE
 
 
 def is_pv_dom0() -> bool:

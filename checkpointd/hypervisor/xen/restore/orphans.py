@@ -74,6 +74,11 @@ class IncomingFiles:
         paused = any(found.domid == info.domid and found.paused for found in domains.all_of(info.uuid))
         return paused and self.was_ours(info.uuid)
 
+    def is_copy(self, uuid: str, domid: int) -> bool:
+        """Return whether a paused domain is one that a secondary, running or dead, has not started as the guest."""
+        state = self._read(uuid)
+        return state is not None and state.domid in (None, domid)
+
     def builder(self, uuid: str) -> HostIdentity | None:
         """Return the xl process from the guest's valid file, if any. The process may have exited."""
         state = self._load(uuid)
@@ -86,12 +91,17 @@ class IncomingFiles:
 
     def _load(self, uuid: str) -> _IncomingState | None:
         """Return the content of the guest's file, or None if it is not valid (see was_ours())."""
-        try:
-            state = codec.loads(_IncomingState, self._path(uuid).read_bytes(), lenient=True)
-        except (OSError, codec.CodecError):
+        state = self._read(uuid)
+        if state is None:
             return None
         ours = state.by == identify() or start_time(state.by.pid) != state.by.start_time
         return state if state.by.boot_id == boot_id() and ours else None
+
+    def _read(self, uuid: str) -> _IncomingState | None:
+        try:
+            return codec.loads(_IncomingState, self._path(uuid).read_bytes(), lenient=True)
+        except (OSError, codec.CodecError):
+            return None
 
     def _path(self, uuid: str) -> Path:
         return self._directory / f"incoming-{uuid}.json"

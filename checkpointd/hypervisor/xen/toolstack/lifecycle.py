@@ -45,6 +45,9 @@ POLL: Final = 0.1  # s
 TOOLSTACK_TIMEOUT: Final = 300.0
 
 
+_RECREATE: Final = "checkpointd.hypervisor.xen.toolstack.recreate"
+
+
 class ShutdownAction(StrEnum):
     """What to do with a domain that has shut down."""
 
@@ -207,7 +210,7 @@ class XlToolstack:
     def restart(self, domid: int, uuid: str, config: str) -> int:
         """See Toolstack. Saves the configuration until the guest runs again, because xl deletes it with the domain."""
         path = self._run_dir / "xen" / f"{uuid}.ended.json"
-        command = module_command("checkpointd.hypervisor.xen.toolstack.recreate")
+        command = module_command(_RECREATE)
         try:
             make_private_directory(path.parent)
             path.touch(mode=0o600)  # it may contain secrets
@@ -227,6 +230,11 @@ class XlToolstack:
                 less >> 10,
             )
         return new
+
+
+def create(config: str) -> None:
+    """Create and start a domain from libxl's JSON. It has no xl monitor process. Raises HypervisorError."""
+    run(module_command(_RECREATE), config)
 
 
 def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIMEOUT, unit: bool | None = None) -> str:

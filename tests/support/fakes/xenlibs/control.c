@@ -35,6 +35,7 @@ int xc_domain_getinfolist(struct xen_ctrl *c, uint32_t first, unsigned max, void
         info.domain = DOMID;
         info.flags = guest.flags | XEN_STATE_HVM;
         info.tot_pages = guest.tot_pages;
+        info.cpu_time = !guest.unstarted;
         info.emulated = guest.emulated ? 0x3ff : 1; /* as libxl creates HVM and PVH domains */
         for (unsigned i = 0; i < sizeof info.handle; i++)
             info.handle[i] = (uint8_t)(0x11 * i);

@@ -15,6 +15,7 @@ enum call { TYPES, MAP, CALLS };
 struct guest {
     uint32_t flags; /* XEN_STATE_*, the shutdown reason in bits 16-23 */
     bool gone;
+    bool unstarted; /* it has never run */
     uint64_t nr_pfns, tot_pages;
     bool emulated;       /* an HVM guest, which has a device model */
     uint64_t drivers, sleeps; /* its parameters CALLBACK_IRQ and ACPI_S_STATE */

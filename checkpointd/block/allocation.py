@@ -1,0 +1,111 @@
+"""Creates, renames and removes volumes: logical volumes for the paths /dev/VG/LV and /dev/mapper/VG-LV, and raw files
+for paths outside /dev. Each function raises VolumeError.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from checkpointd.util.atomic import fsync_directory
+from checkpointd.util.errors import VolumeError
+
+LVM_TIMEOUT: Final = 120.0  # s; a command takes about a second, but waits for udev and for other commands
+_MAPPER: Final = re.compile(r"((?:[^-]|--)+)-((?:[^-]|--)+)")  # device-mapper doubles the hyphens within each name
+
+
+def sibling(path: Path, name: str) -> Path:
+    """Return the path of a volume called `name` in the directory or volume group of `path`."""
+    lvm = _logical_volume(path)
+    return path.with_name(name) if lvm is None else Path("/dev", lvm[0], name)
+
+
+def create(path: Path, size: int) -> None:
+    """Create a volume of at least `size` bytes, with all its space allocated. Fails if it exists, and leaves nothing
+    behind on failure. A logical volume may contain the data of deleted ones.
+    """
+    if lvm := _logical_volume(path):
+        _lvm(
+            "lvcreate", "--yes", "--zero", "y", "--wipesignatures", "y", "--size", f"{size}b", "--name", lvm[1], lvm[0]
+        )
+        return
+    try:
+        if (free := shutil.disk_usage(path.parent).free) < size:
+            raise VolumeError(
+                f"The volume needs {-(-size >> 20)} MiB in {path.parent}, and {free >> 20} MiB are free. Free space "
+                "there, or choose another host."
+            )
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            os.posix_fallocate(fd, 0, size)
+            os.fsync(fd)
+        except OSError:
+            path.unlink()
+            raise
+        finally:
+            os.close(fd)
+    except OSError as error:
+        raise VolumeError(
+            f"Cannot create a volume in {path.parent}: {error.strerror}. Check that the directory exists and has space."
+        ) from error
+
+
+def rename(old: Path, new: Path) -> None:
+    """Rename a volume within its directory or volume group. Fails if `new` exists. Its identity does not change."""
+    source, target = _logical_volume(old), _logical_volume(new)
+    if source and target:
+        _lvm("lvrename", source[0], source[1], target[1])
+        return
+    try:
+        os.link(old, new)  # unlike rename(), it never replaces a file
+        old.unlink()
+        fsync_directory(new.parent)
+    except OSError as error:
+        raise VolumeError(f"Cannot create {new}: {error.strerror}. Check its directory.") from error
+
+
+def remove(path: Path) -> None:
+    """Remove a volume and its data, if it exists."""
+    if not path.exists():
+        return
+    if lvm := _logical_volume(path):
+        _lvm("lvremove", "--yes", "/".join(lvm))
+        return
+    try:
+        path.unlink()
+    except OSError as error:
+        raise VolumeError(f"Cannot remove {path}: {error.strerror}. Remove it manually.") from error
+
+
+def _logical_volume(path: Path) -> tuple[str, str] | None:
+    """Return the volume group and the name of a logical volume; None: the path is that of a file."""
+    match path.parts:
+        case ("/", "dev", "mapper", name) if names := _MAPPER.fullmatch(name):
+            return names[1].replace("--", "-"), names[2].replace("--", "-")
+        case ("/", "dev", group, name) if group not in ("mapper", "shm", "md"):
+            return group, name
+        case ("/", "dev", first, *_) if first != "shm":
+            raise VolumeError(
+                f"{path} is neither a logical volume nor a file, so it must be created and removed manually. After "
+                "creating it, run `checkpointd disk assign`."
+            )
+    return None
+
+
+def _lvm(*command: str) -> None:
+    words = " ".join(command)
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=LVM_TIMEOUT, text=True, errors="replace"
+        )
+    except OSError as error:
+        raise VolumeError(f"Cannot run {command[0]}: {error.strerror}. Install it (Debian: lvm2).") from error
+    except subprocess.TimeoutExpired:
+        raise VolumeError(f"`{words}` timed out after {LVM_TIMEOUT:g} s. Check `lvs` and the kernel log.") from None
+    if done.returncode:
+        cause = " ".join(done.stderr.split()).removesuffix(".") or f"exit code {done.returncode}"
+        raise VolumeError(f"`{words}` failed: {cause}. Check the volume group with `vgs` and `lvs`.")

@@ -1,0 +1,203 @@
+"""Starts, stops and finds this host's secondary and primaries.
+
+Under checkpointd.service they are systemd units. Otherwise they are children of the agent. Either way they outlive the
+agent, and the next one finds them through the run directory. Options are passed as CHECKPOINTD_* variables, which
+override the configuration file.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Protocol
+
+from checkpointd.daemon import paths
+from checkpointd.daemon.options import ENVIRONMENT_PREFIX
+from checkpointd.util import codec
+from checkpointd.util.errors import DaemonError
+from checkpointd.util.proc import HostIdentity, identify, is_alive, kill_and_wait
+from checkpointd.util.spawn import last_message, module_command, start_detached
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+AGENT_UNIT: Final = "checkpointd.service"
+KILL_TIMEOUT: Final = 60.0  # s; a killed engine has unmapped a large guest by then, unless the kernel hangs
+SYSTEMCTL_TIMEOUT: Final = 120.0  # s; stopping a primary's unit includes `checkpointd recover`
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """The secondary, or the primary of one guest."""
+
+    uuid: str | None = None  # None: the secondary
+
+    @property
+    def name(self) -> str:
+        return "secondary" if self.uuid is None else f"primary-{self.uuid}"
+
+    @property
+    def unit(self) -> str:
+        return "checkpointd-secondary.service" if self.uuid is None else f"checkpointd-primary@{self.uuid}.service"
+
+
+SECONDARY: Final = Service()
+
+
+class Services(Protocol):
+    """Runs services. Calls for different services may be concurrent."""
+
+    queues_starts: bool  # exists() may still be False when start() returns
+
+    def start(self, service: Service, options: Mapping[str, str]) -> None:
+        """Start a service with these options, by their names, without waiting for it. Raises DaemonError."""
+        ...
+
+    def exists(self, service: Service) -> bool:
+        """Return whether the service is starting, running or exiting. Starts no process."""
+        ...
+
+    def kill(self, service: Service) -> None:
+        """Kill a service without a clean shutdown, and wait for its exit. Idempotent. Raises DaemonError."""
+        ...
+
+    def last_error(self, service: Service) -> str:
+        """Return the last message of a service that has exited, and where its log is."""
+        ...
+
+
+def choose_services(run_dir: Path, state_dir: Path, exited: Callable[[], object], root: Path = Path("/")) -> Services:
+    """Return systemd's services if this process runs as AGENT_UNIT, otherwise children. `exited` is called when a child
+    has exited. `root` contains proc and run.
+    """
+    with suppress(OSError):
+        if any(line.endswith(f"/{AGENT_UNIT}") for line in (root / "proc/self/cgroup").read_text("utf-8").splitlines()):
+            return SystemdServices(root / "run")
+    return ChildServices(run_dir, state_dir, exited)
+
+
+def variables(options: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables that set these options."""
+    return {ENVIRONMENT_PREFIX + name.replace("-", "_").upper(): value for name, value in options.items()}
+
+
+class ChildServices:
+    """Runs services as detached children. RUN_DIR/services/NAME.pid identifies each; its log is in STATE_DIR/logs."""
+
+    queues_starts = False
+
+    def __init__(self, run_dir: Path, state_dir: Path, exited: Callable[[], object]) -> None:
+        self._directory = run_dir / "services"
+        self._state_dir = state_dir
+        self._exited = exited
+
+    def start(self, service: Service, options: Mapping[str, str]) -> None:
+        arguments = ("secondary",) if service.uuid is None else ("primary", "--uuid", service.uuid)
+        command = module_command("checkpointd.cli.main", *arguments)
+        file = paths.private(self._directory) / f"{service.name}.pid"
+        try:
+            process = start_detached(command, self._log(service), variables(options), self._exited)
+            # If the agent is killed before this, a second process may be started. That one exits at the daemon's lock.
+            file.with_suffix(".new").write_bytes(codec.dumps(identify(process.pid)))
+            file.with_suffix(".new").rename(file)
+        except ProcessLookupError:
+            pass  # it has already exited
+        except OSError as error:
+            raise DaemonError(
+                f"Cannot start the {service.name}: {error}. Check this host's free memory and disk space."
+            ) from error
+
+    def exists(self, service: Service) -> bool:
+        process = self._process(service)
+        return process is not None and is_alive(process)
+
+    def kill(self, service: Service) -> None:
+        if process := self._process(service):
+            kill_process(process)
+        (self._directory / f"{service.name}.pid").unlink(missing_ok=True)
+
+    def last_error(self, service: Service) -> str:
+        return f"{last_message(self._log(service))} See {self._log(service)}.".lstrip()
+
+    def _log(self, service: Service) -> Path:
+        return paths.log_file(self._state_dir, service.name)
+
+    def _process(self, service: Service) -> HostIdentity | None:
+        try:
+            return codec.loads(HostIdentity, (self._directory / f"{service.name}.pid").read_bytes())
+        except (OSError, codec.CodecError):
+            return None
+
+
+class SystemdServices:
+    """Runs services as the units in deploy/systemd, which read /run/checkpointd/services/NAME.env."""
+
+    queues_starts = True
+
+    def __init__(self, run: Path) -> None:
+        """`run`: /run. The units name that path, whatever run directory is configured."""
+        self._directory = run / "checkpointd" / "services"
+        self._units = run / "systemd" / "units"
+
+    def start(self, service: Service, options: Mapping[str, str]) -> None:
+        file = paths.private(self._directory) / f"{service.name}.env"
+        escaped = str.maketrans({character: f"\\{character}" for character in '"\\`$'})
+        lines = (f'{name}="{value.translate(escaped)}"\n' for name, value in variables(options).items())
+        try:
+            file.with_suffix(".new").write_text("".join(lines), encoding="utf-8")
+            file.with_suffix(".new").rename(file)
+        except OSError as error:
+            raise DaemonError(f"Cannot write {file}: {error.strerror}. Free space there.") from error
+        _run("systemctl", "start", "--no-block", service.unit)
+
+    def exists(self, service: Service) -> bool:
+        # systemd keeps this link from a unit's start until it is inactive or has failed.
+        return (self._units / f"invocation:{service.unit}").is_symlink()
+
+    def kill(self, service: Service) -> None:
+        # Only the main process: the supervisor and the NBD server of a guest are in the same unit. `stop` then cancels
+        # the automatic restart, and its SIGTERM finds no process.
+        with suppress(DaemonError):  # the unit has no main process
+            _run("systemctl", "kill", "--kill-who=main", "--signal=SIGKILL", service.unit)
+        _run("systemctl", "stop", service.unit)
+        (self._directory / f"{service.name}.env").unlink(missing_ok=True)
+
+    def last_error(self, service: Service) -> str:
+        message = ""
+        with suppress(DaemonError):  # these fields match the output of the unit's processes, and not systemd's own
+            matches = f"_SYSTEMD_UNIT={service.unit}", "_TRANSPORT=stdout"
+            lines = _run("journalctl", "--boot", "--lines=20", "--output=cat", *matches).replace("\n  ", " ")
+            message = next((line for line in reversed(lines.splitlines()) if line.startswith("checkpointd")), "")
+        return f"{message} See `journalctl -u {service.unit}`.".lstrip()
+
+
+def kill_process(process: HostIdentity, grace: float = 0.0) -> None:
+    """Give a daemon `grace` s to exit, then kill it and wait. Raises DaemonError."""
+    if not kill_and_wait(process, KILL_TIMEOUT, grace) and is_alive(process):
+        raise DaemonError(
+            f"Process {process.pid} has not exited {KILL_TIMEOUT:g} s after SIGKILL. Check the kernel log."
+        )
+
+
+def _run(*command: str) -> str:
+    """Run a program of systemd, and return its output. Raises DaemonError."""
+    words = " ".join(command)
+    environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    try:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=SYSTEMCTL_TIMEOUT,
+            text=True,
+            errors="replace",
+            env=environment,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise DaemonError(f"Cannot run `{words}`: {error}. Check `systemctl status`.") from error
+    if done.returncode:
+        raise DaemonError(f"`{words}` failed: {done.stderr.strip().removesuffix('.')}. Check `systemctl status`.")
+    return done.stdout

@@ -1,0 +1,142 @@
+"""Provides the volumes for a guest's replica on this host, and removes them.
+
+A new volume is created under a temporary name that contains the guest's UUID, entered in the ownership record, and
+renamed last. So after a crash, a volume at the guest's path is either in the record, or was not created here.
+"""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from checkpointd.block import allocation
+from checkpointd.block.superblock import journal_of
+from checkpointd.daemon import paths
+from checkpointd.ha import start_gate
+from checkpointd.ha.ownership import REPLICAS, Side, VolumeContent, VolumeRecord
+from checkpointd.util.errors import OwnershipError, VolumeError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from checkpointd.ha.ownership import Ownership
+    from checkpointd.ha.store import OwnershipStore
+    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+
+
+@contextmanager
+def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, *, overwrite: bool) -> Iterator[None]:
+    """Make sure that each disk of a guest has a volume to which the secondary may write. If this or the `with` block
+    raises, the volumes and the record are as before. Raises VolumeError and StateError.
+
+    `overwrite`: also take volumes with unknown data. Another guest's volume is never taken, and the secondary still
+    checks the generations of this guest's own.
+    """
+    before = records.load(info.uuid)
+    new: list[VolumeRecord] = []
+    missing = {}
+    for disk, path in hypervisor.volume_paths(info).items():
+        if not path.exists():
+            missing[disk] = path
+        elif taken := _take(records, before, info, disk, path, overwrite=overwrite, named=hypervisor.creates_volumes):
+            new.append(taken)
+    with ExitStack() as undo:
+        renames = {}
+        for disk, path in missing.items():
+            if hypervisor.creates_volumes:
+                paths.private(path.parent)
+            temporary = allocation.sibling(path, f"checkpointd-{info.uuid}-{disk}")
+            allocation.remove(temporary)  # left by an agent that was killed
+            allocation.create(temporary, info.disks[disk])
+            undo.callback(allocation.remove, temporary)
+            renames[temporary] = path
+            identity = start_gate.probe_running({disk: temporary})[0].identity
+            new.append(VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk))
+        if new:
+            undo.callback(_restore, records, before, new)
+            records.update(info.uuid, lambda old: replace(old.with_volumes(new), owner=Side.PEER, name=info.name))
+        for temporary, path in renames.items():
+            allocation.rename(temporary, path)
+            undo.callback(allocation.remove, path)
+        yield
+        undo.pop_all()
+
+
+def _take(
+    records: OwnershipStore, record: Ownership, info: DomainInfo, disk: str, path: Path, *, overwrite: bool, named: bool
+) -> VolumeRecord | None:
+    """Return the new entry of an existing volume; None: it needs none. `named`: its name makes it this guest's."""
+    identity, known = start_gate.probe_running({disk: path})[0].identity, record.volume(str(path))
+    assigned = known is not None and known.identity == identity
+    if known is not None and assigned and known.content is not VolumeContent.UNKNOWN:
+        return None
+    for other in start_gate.owners_of(records, identity):
+        if other.uuid != info.uuid:
+            raise VolumeError(
+                f"{path} belongs to the guest {other.display_name}, so it is left untouched. If that guest no longer "
+                f"needs it, run `checkpointd disk unassign {other.uuid} {shlex.quote(str(path))}` on that host."
+            )
+    if (assigned or named) and start_gate.probe(disk, path).blank:
+        return None
+    if not overwrite:
+        what = (
+            "contains data of unknown origin" if assigned or named else f"exists, and was not created for {info.name}"
+        )
+        raise VolumeError(
+            f"{path} {what}, so it is left untouched. To destroy its data, run `checkpointd protect "
+            f"{shlex.quote(info.name)} --standby HOST --overwrite`."
+        )
+    start_gate.require_unused(path)
+    return VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk)
+
+
+def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRecord]) -> None:
+    """Undo the assignment of the `new` volumes."""
+    changed = {volume.path for volume in new}
+
+    def restored(record: Ownership) -> Ownership:
+        kept = replace(record, volumes=tuple(each for each in record.volumes if each not in new))
+        if (record.term, record.cluster) == (before.term, before.cluster):
+            kept = replace(kept, owner=before.owner)
+        return kept.with_volumes(each for each in before.volumes if each.path in changed)
+
+    left = records.update(before.uuid, restored)
+    if not (left.term or left.volumes or left.cluster):
+        records.remove(before.uuid)
+
+
+def purge(records: OwnershipStore, uuid: str) -> list[str]:
+    """Remove the volumes that hold a guest's replica or were provided for it, and return their paths. A volume that the
+    guest itself has last written is kept. Raises OwnershipError, VolumeError and StateError.
+    """
+    removed: list[str] = []
+
+    def purged(record: Ownership) -> Ownership:
+        replicas = [each for each in record.volumes if each.content in (*REPLICAS, VolumeContent.DISCARDED)]
+        if not replicas:
+            return record
+        if record.owner is not Side.PEER or (record.cluster and record.cluster.record.owner == record.cluster.host):
+            raise OwnershipError(
+                f"This host may have the only copy of {record.display_name}, so its volumes were kept. See "
+                "`checkpointd disk list`."
+            )
+        # A replacement at the same path is not the replica.
+        present = start_gate.probe_running({each.path: Path(each.path) for each in replicas})
+        same = [Path(each.path) for each, now in zip(replicas, present, strict=True) if each.identity == now.identity]
+        for path in same:
+            start_gate.require_unused(path)
+        for path in same:
+            allocation.remove(path)
+            removed.append(str(path))
+        kept = tuple(each for each in record.volumes if each not in replicas)
+        if not kept:
+            for file in journal_of(records.host_dir, uuid).parent.glob(f"{uuid}.*"):
+                file.unlink()
+        return replace(record, volumes=kept, generations=record.generations if kept else ())
+
+    if records.path(uuid).exists():
+        records.update(uuid, purged)  # under the record's lock, so that no session or boot begins meanwhile
+    return removed

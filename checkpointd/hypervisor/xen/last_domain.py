@@ -1,0 +1,100 @@
+"""Records why the last domain of each guest has ended, because Xen keeps nothing of a domain that was destroyed.
+
+RUN_DIR/xen/UUID.last exists for each guest whose domain was observed since the host booted. A domain that disappears
+without a recorded reason was destroyed by an operator, or handled by xl's monitor process.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
+from checkpointd.util import codec
+from checkpointd.util.fs import make_private_directory
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
+log = logging.getLogger(__name__)
+
+# s for which a guest without a domain may still get the next one. xl destroys a domain that reboots, sleeps for 2 s,
+# and creates it again.
+RECREATE_TIMEOUT: Final = 10.0
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class _LastDomain:
+    end: EndReason | None = None
+    missing_since: float | None = None  # monotonic s, which all processes share; None: it was not missed yet
+
+
+class LastDomains:
+    """The files of all guests. The agent and the engines write them; a write that fails is only logged."""
+
+    def __init__(self, directory: Path, clock: Callable[[], float] = time.monotonic) -> None:
+        self._directory = directory
+        self._clock = clock
+        self._lock = threading.RLock()
+
+    def listing(self) -> AbstractContextManager[object]:
+        """Return the lock to hold from the start of a listing until complete(), so that none undoes a later clear()."""
+        return self._lock
+
+    def ended(self, uuid: str, reason: EndReason) -> None:
+        """Record why the guest's domain has ended."""
+        self._write(uuid, _LastDomain(reason))
+
+    def clear(self, uuid: str) -> None:
+        with self._lock:
+            (self._directory / f"{uuid}.last").unlink(missing_ok=True)
+
+    def complete(self, present: Mapping[str, LocalGuest]) -> dict[str, LocalGuest]:
+        """Record the guests that have a domain, and return them together with those that have had one."""
+        known, guests = self._read_all(), dict(present)
+        for uuid, guest in present.items():
+            current = _LastDomain(guest.end)
+            if guest.state is DomainState.UNKNOWN:  # a domain that is built or destroyed does not change the reason
+                if uuid not in known:
+                    continue
+                current = _LastDomain(known[uuid].end)
+            if known.get(uuid) != current:
+                self._write(uuid, current)
+        for uuid in known.keys() - present.keys():
+            last, now = known[uuid], self._clock()
+            if last.missing_since is None:
+                self._write(uuid, replace(last, missing_since=now))
+            if last.missing_since is None or now - last.missing_since < RECREATE_TIMEOUT:
+                guests[uuid] = LocalGuest(DomainState.UNKNOWN)
+            else:
+                guests[uuid] = LocalGuest(end=last.end or EndReason.DESTROYED)
+        return guests
+
+    def _read_all(self) -> dict[str, _LastDomain]:
+        found = {}
+        for path in self._directory.glob("*.last"):
+            with suppress(OSError, codec.CodecError):  # removed meanwhile
+                found[path.stem] = codec.loads(_LastDomain, path.read_bytes(), lenient=True)
+        return found
+
+    def _write(self, uuid: str, last: _LastDomain) -> None:
+        temporary = self._directory / f"{uuid}.{threading.get_native_id()}.new"
+        try:
+            make_private_directory(self._directory)
+            temporary.write_bytes(codec.dumps(last))
+            temporary.replace(self._directory / f"{uuid}.last")
+        except OSError as error:
+            log.warning(
+                "Cannot record the state of the guest %s: %s. A cluster may mistake its next reboot for a shutdown. "
+                "Free space in %s.",
+                uuid,
+                error.strerror,
+                self._directory,
+            )

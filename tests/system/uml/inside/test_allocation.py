@@ -1,0 +1,44 @@
+"""Creating, renaming and removing real logical volumes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.block import allocation, geometry, volume
+from checkpointd.util.errors import VolumeError
+from tests.support.lvm import LVM_CONF, sh
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+NEW = Path("/dev/my-vg/checkpointd-6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11-xvda")
+LV = Path("/dev/mapper/my--vg-web")
+
+
+@pytest.fixture(autouse=True)
+def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    (tmp_path / "lvm.conf").write_text(LVM_CONF)
+    monkeypatch.setenv("LVM_SYSTEM_DIR", str(tmp_path))
+    monkeypatch.setenv("DM_DISABLE_UDEV", "1")
+    pv = sh(f"truncate -s 32M {tmp_path}/pv; losetup --find --show {tmp_path}/pv")
+    sh(f"vgcreate my-vg {pv}")
+    yield
+    sh(f"vgremove --force my-vg; losetup --detach {pv}")
+
+
+def test_logical_volume_keeps_its_identity_when_renamed_and_replaces_none() -> None:
+    allocation.create(NEW, 5 << 20)
+    identity = volume.identity(NEW)
+    allocation.rename(NEW, LV)
+    assert (volume.identity(LV), geometry.measure(LV).size) == (identity, 8 << 20)
+    allocation.create(NEW, 1 << 20)
+    with pytest.raises(VolumeError, match="already exists"):
+        allocation.rename(NEW, LV)
+    with pytest.raises(VolumeError, match="insufficient free space"):
+        allocation.create(NEW.with_name("large"), 1 << 30)
+    for path in (NEW, LV, LV):
+        allocation.remove(path)
+    assert sh("lvs --noheadings my-vg") == ""

@@ -1,0 +1,174 @@
+"""Providing and purging the volumes of a replica, with raw files. tests/system/uml has the same for real LVM."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from checkpointd.block import allocation
+from checkpointd.cluster import volumes
+from checkpointd.ha.ownership import Lineage, Side, VolumeContent
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.errors import OwnershipError, VolumeError
+from tests.support.fakes.scripts import script
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"
+SIZE = 1 << 20
+
+
+class Standby:
+    """A Xen host without Xen, and a guest with the disks `a` and `b`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.images = directory / "images"
+        self.images.mkdir()
+        self.a, self.b = self.images / "a", self.images / "b"
+        self.records = OwnershipStore(directory / "state")
+        self.hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
+        disks = [
+            {"vdev": path.name, "pdev_path": str(path), "script": "block-checkpointd"} for path in (self.a, self.b)
+        ]
+        config = {"xl": json.dumps({"disks": disks})}
+        self.info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), config, {"a": SIZE, "b": SIZE})
+
+    def provide(self, info: DomainInfo | None = None, *, overwrite: bool = False) -> None:
+        """Provide the volumes, and check that the secondary would write to them."""
+        info = info or self.info
+        with volumes.provided(self.hypervisor, self.records, info, overwrite=overwrite):
+            OverwriteCheck(self.records, self.hypervisor, info.uuid).check(info, Lineage(("g",)), ())
+
+    def label(self, *contents: VolumeContent, owner: Side = Side.PEER) -> None:
+        old = self.records.load(UUID).volumes
+        new = tuple(replace(each, content=content) for each, content in zip(old, contents, strict=True))
+        self.records.update(UUID, lambda record: replace(record, volumes=new, owner=owner, generations=("g",)))
+
+    def snapshot(self) -> object:
+        return {path.name: path.read_bytes() for path in self.images.iterdir()}, self.records.records()
+
+
+@pytest.fixture
+def standby(tmp_path: Path) -> Standby:
+    return Standby(tmp_path)
+
+
+def test_missing_volumes_are_allocated_and_may_be_overwritten(standby: Standby) -> None:
+    standby.provide()
+    assert sorted(standby.images.iterdir()) == [standby.a, standby.b]
+    assert standby.a.stat().st_blocks * 512 >= standby.a.stat().st_size == SIZE
+    assert standby.records.load(UUID).owner is Side.PEER, "the guest must not boot from them"
+    standby.a.write_bytes(b"x" * SIZE)  # as a new logical volume may contain
+    before = standby.snapshot()
+    standby.provide()
+    assert standby.snapshot() == before
+
+
+@pytest.mark.parametrize("content", [b"x", b"\0"])
+def test_foreign_volume_is_taken_only_with_overwrite(standby: Standby, content: bytes) -> None:
+    standby.b.write_bytes(content * SIZE)
+    before = standby.snapshot()
+    with pytest.raises(VolumeError, match="--overwrite"):
+        standby.provide()
+    assert standby.snapshot() == before
+    standby.provide(overwrite=True)
+
+
+def test_replaced_volume_is_foreign(standby: Standby) -> None:
+    standby.provide()
+    (standby.images / "new").write_bytes(b"x" * SIZE)
+    (standby.images / "new").rename(standby.a)
+    with pytest.raises(VolumeError, match="was not created for web"):
+        standby.provide()
+    assert volumes.purge(standby.records, UUID) == [str(standby.b)]
+    assert standby.a.exists()
+
+
+def test_overwrite_takes_no_volume_that_is_in_use_or_another_guests(standby: Standby) -> None:
+    with standby.a.open("wb"), pytest.raises(VolumeError, match="is in use"):
+        standby.provide(overwrite=True)
+    standby.provide(replace(standby.info, uuid=OTHER, name="mail"), overwrite=True)
+    with pytest.raises(VolumeError, match="belongs to the guest mail"):
+        standby.provide(overwrite=True)
+
+
+def test_overwrite_leaves_the_guests_own_disks_to_the_generations(standby: Standby) -> None:
+    standby.provide()
+    standby.label(VolumeContent.GUEST, VolumeContent.GUEST)
+    before = standby.snapshot()
+    standby.provide(overwrite=True)
+    assert standby.snapshot() == before
+
+
+def test_lack_of_space_leaves_nothing(standby: Standby) -> None:
+    with pytest.raises(VolumeError, match="MiB are free"):
+        standby.provide(replace(standby.info, disks={"a": SIZE, "b": 1 << 60}))
+    assert standby.snapshot() == ({}, [])
+
+
+def test_later_refusal_undoes_creation_and_assignment(standby: Standby) -> None:
+    standby.b.write_bytes(b"x" * SIZE)
+    before = standby.snapshot()
+    with (
+        pytest.raises(LookupError),
+        volumes.provided(standby.hypervisor, standby.records, standby.info, overwrite=True),
+    ):
+        raise LookupError
+    assert standby.snapshot() == before
+
+
+@pytest.mark.parametrize("step", ["create", "rename"])
+@pytest.mark.parametrize("call", [1, 2])
+def test_killed_agent_leaves_nothing_that_needs_overwrite(standby: Standby, step: str, call: int) -> None:
+    if (child := os.fork()) == 0:
+        real, calls = getattr(allocation, step), []
+
+        def killed(*arguments: object) -> None:
+            real(*arguments)
+            calls.append(arguments)
+            if len(calls) == call:
+                os._exit(0)
+
+        setattr(allocation, step, killed)
+        try:
+            standby.provide()
+        finally:
+            os._exit(1)
+    assert os.waitpid(child, 0)[1] == 0
+    standby.provide()
+    assert sorted(standby.images.iterdir()) == [standby.a, standby.b]
+
+
+def test_purge_removes_only_replicas(standby: Standby) -> None:
+    assert volumes.purge(standby.records, UUID) == []
+    standby.provide()
+    standby.label(VolumeContent.REPLICA, VolumeContent.GUEST, owner=Side.LOCAL)
+    with pytest.raises(OwnershipError, match="only copy"):
+        volumes.purge(standby.records, UUID)
+    standby.label(VolumeContent.REPLICA, VolumeContent.GUEST)
+    with standby.a.open("ab"), pytest.raises(VolumeError, match="is in use"):
+        volumes.purge(standby.records, UUID)
+    assert volumes.purge(standby.records, UUID) == [str(standby.a)]
+    assert list(standby.images.iterdir()) == [standby.b]
+    assert [each.path for each in standby.records.load(UUID).volumes] == [str(standby.b)]
+
+
+@pytest.mark.parametrize("path", ["/dev/my-vg/web-1", "/dev/mapper/my--vg-web--1"])
+def test_path_in_dev_names_logical_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    script(tmp_path / "lvcreate", 'echo "  $*" >&2; exit 5')
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert allocation.sibling(Path(path), "x") == Path("/dev/my-vg/x")
+    with pytest.raises(VolumeError, match=f"failed: .* --size {SIZE}b --name web-1 my-vg"):
+        allocation.create(Path(path), SIZE)
+
+
+@pytest.mark.parametrize("path", ["/dev/sdq1", "/dev/disk/by-id/x", "/dev/mapper/mpatha"])
+def test_other_device_is_not_created(path: str) -> None:
+    with pytest.raises(VolumeError, match="neither a logical volume nor a file"):
+        allocation.create(Path(path), SIZE)

@@ -1,0 +1,249 @@
+"""What the cluster's agent observes of Xen domains and does to them, on fake Xen libraries."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
+from checkpointd.hypervisor.xen import hypervisor as hypervisors
+from checkpointd.hypervisor.xen import inspection, versions
+from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
+from checkpointd.hypervisor.xen.last_domain import RECREATE_TIMEOUT, LastDomains
+from checkpointd.hypervisor.xen.recovery import engine_state
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
+from checkpointd.hypervisor.xen.toolstack import lifecycle
+from checkpointd.net import state as output_state
+from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
+from checkpointd.util.proc import HostIdentity, identify
+from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Dom0, info_of
+from tests.support.fakes.libxen import DOMID
+from tests.support.fakes.scripts import script
+
+NAME = f"/local/domain/{DOMID}/name"
+DEAD = HostIdentity("an earlier boot", 1, 1)
+POWEROFF, REBOOT = 0, 1  # Xen's shutdown reasons
+PAUSED, DYING = xen.lib.XEN_STATE_PAUSED, xen.lib.XEN_STATE_DYING
+
+
+@pytest.fixture
+def clock() -> SimpleNamespace:
+    return SimpleNamespace(now=0.0)
+
+
+@pytest.fixture
+def hypervisor(
+    dom0: Dom0, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: SimpleNamespace
+) -> Iterator[XenHypervisor]:
+    """Its xl and its libxl only log their input, in the files `xl.log` and `created`."""
+    monkeypatch.setattr(versions, "running", lambda: VERSION)
+    monkeypatch.setattr(hypervisors, "open_libs", lambda **_: dom0.libs)
+    monkeypatch.setattr(xen, "open_libs", lambda **_: dom0.libs)
+    monkeypatch.setattr(hypervisors, "LastDomains", lambda directory: LastDomains(directory, lambda: clock.now))
+    script(tmp_path / "xl", f'echo "$@" >>{tmp_path}/xl.log')
+    recreate = script(tmp_path / "recreate", f"cat >{tmp_path}/created")
+    monkeypatch.setattr(lifecycle, "module_command", lambda _: (recreate,))
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.delenv("INVOCATION_ID", raising=False)
+    made = XenHypervisor(tmp_path, NOTHING)
+    yield made
+    made._xl_domains().close()  # the fake xenstore has few connections
+
+
+def state(hypervisor: XenHypervisor) -> DomainState:
+    return hypervisor.guests().get(UUID, LocalGuest()).state
+
+
+def settled(hypervisor: XenHypervisor, clock: SimpleNamespace) -> LocalGuest | None:
+    """Return the state of a guest whose domain has just disappeared, once no other one is expected."""
+    assert state(hypervisor) is DomainState.UNKNOWN
+    clock.now += RECREATE_TIMEOUT - 1
+    assert state(hypervisor) is DomainState.UNKNOWN
+    clock.now += 1
+    return hypervisor.guests().get(UUID)
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "unstarted", "expected"),
+    [
+        ("shop", 0, False, DomainState.RUNNING),
+        ("shop", PAUSED, False, DomainState.PAUSED),
+        ("shop", PAUSED, True, DomainState.UNKNOWN),  # libxl builds it
+        (None, PAUSED, True, DomainState.UNKNOWN),
+        ("shop", PAUSED | DYING, False, DomainState.UNKNOWN),
+        (None, PAUSED | DYING, False, DomainState.ABSENT),
+        ("shop--incoming", PAUSED, True, DomainState.ABSENT),
+        ("shop--incoming", 0, False, DomainState.RUNNING),  # promoted while another domain had its name
+        ("shop--migratedaway", 0, False, DomainState.ABSENT),
+    ],
+)
+def test_guests_classifies_domain(
+    dom0: Dom0,
+    hypervisor: XenHypervisor,
+    tmp_path: Path,
+    name: str | None,
+    flags: int,
+    unstarted: bool,
+    expected: DomainState,
+) -> None:
+    dom0.put(NAME, name) if name else dom0.drop(NAME)
+    dom0.guest.flags, dom0.guest.unstarted = flags, unstarted
+    assert state(hypervisor) is expected
+    assert not (tmp_path / "xl.log").exists()
+
+
+def test_guests_ignores_warm_domain_until_it_is_started(dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path) -> None:
+    files = IncomingFiles(tmp_path / "xen")
+    dom0.guest.flags, dom0.guest.unstarted = PAUSED, True
+    for domid in (None, DOMID):
+        files.write(UUID, None, domid)
+        assert hypervisor.guests() == {}
+    files.write(UUID, None, DOMID + 1)  # left by a dead secondary, for an earlier domain
+    dom0.guest.unstarted = False
+    assert state(hypervisor) is DomainState.PAUSED
+
+
+def test_suspended_domain_is_running_only_with_live_engine(
+    dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path
+) -> None:
+    dom0.stop(SUSPEND)
+    for engine, expected in (
+        (None, (DomainState.PAUSED, False)),
+        (identify(), (DomainState.RUNNING, False)),
+        (DEAD, (DomainState.PAUSED, True)),
+    ):
+        if engine:
+            engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, engine))
+        guest = hypervisor.guests()[UUID]
+        assert (guest.state, guest.abandoned) == expected
+
+
+def test_output_is_blocked_while_this_guest_has_redirected_interfaces(
+    hypervisor: XenHypervisor, tmp_path: Path
+) -> None:
+    plugged = output_state.OutputState(
+        DEAD, UUID, "shop", DOMID, False, {"vif4.0": output_state.PluggedInterface(9, True)}
+    )
+    for left, blocked in (
+        (plugged, True),
+        (replace(plugged, links={}), False),
+        (replace(plugged, uuid="other"), False),
+    ):
+        output_state.store(output_state.path_of(tmp_path, DOMID), left)
+        assert hypervisor.guests()[UUID].output_blocked is blocked
+
+
+@pytest.mark.parametrize(
+    ("code", "reason"), [(POWEROFF, EndReason.POWEROFF), (REBOOT, EndReason.REBOOT), (None, EndReason.DESTROYED)]
+)
+def test_end_outlives_domain_and_agent(
+    dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace, tmp_path: Path, code: int | None, reason: EndReason
+) -> None:
+    assert state(hypervisor) is DomainState.RUNNING
+    if code is not None:
+        dom0.stop(code)
+        assert (state(hypervisor), hypervisor.guests()[UUID].end) == (DomainState.ENDED, reason)
+        dom0.guest.flags |= DYING
+        assert state(hypervisor) is DomainState.UNKNOWN
+    dom0.guest.gone = True
+    assert settled(XenHypervisor(tmp_path, NOTHING), clock) == LocalGuest(end=reason)
+    hypervisor.clear_end(UUID)
+    assert hypervisor.guests() == {}
+
+
+def test_end_that_only_the_engine_has_seen_is_reported(
+    dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace
+) -> None:
+    dom0.guest.gone = True
+    hypervisor.handle_shutdown(info_of(), EndReason.CRASH)
+    assert settled(hypervisor, clock) == LocalGuest(end=EndReason.CRASH)
+
+
+def test_next_domain_resets_end(dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace) -> None:
+    dom0.stop(REBOOT)
+    hypervisor.guests()
+    dom0.reset()
+    assert hypervisor.guests()[UUID].end is None
+    dom0.guest.gone = True
+    assert settled(hypervisor, clock) == LocalGuest(end=EndReason.DESTROYED)
+
+
+def test_pause_of_paused_domain_adds_no_pause(
+    dom0: Dom0, hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hypervisor.pause(info_of())
+    assert state(hypervisor) is DomainState.PAUSED
+    monkeypatch.setattr(hypervisor._xl_domains(), "pause", lambda _: pytest.fail("Xen counts pauses"))
+    hypervisor.pause(info_of())
+    dom0.guest.gone = True
+    with pytest.raises(NoSuchDomainError):
+        hypervisor.pause(info_of())
+
+
+@pytest.mark.parametrize("paused", [False, True])
+@pytest.mark.parametrize("suspended_by", [None, "a dead engine", "an engine that has exited"])
+def test_resume_lets_domain_run(
+    dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path, paused: bool, suspended_by: str | None
+) -> None:
+    if suspended_by:
+        dom0.stop(SUSPEND)
+    if suspended_by == "a dead engine":
+        engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, DEAD))
+    if paused:
+        hypervisor.pause(info_of())
+    for _ in range(2):
+        hypervisor.resume(info_of())
+        assert (dom0.guest.flags, dom0.guest.resumes) == (0, bool(suspended_by))
+
+
+def test_resume_with_live_engine_is_refused(dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path) -> None:
+    engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, identify()))
+    dom0.stop(SUSPEND)
+    with pytest.raises(DomainBusyError):
+        hypervisor.resume(info_of())
+    assert dom0.suspended
+
+
+@pytest.mark.parametrize("rebooting", [False, True])
+def test_remove_destroys_domain_and_leaves_no_end(
+    dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path, rebooting: bool
+) -> None:
+    if rebooting:
+        dom0.stop(REBOOT)
+    hypervisor.remove(UUID)
+    dom0.guest.gone = True
+    hypervisor.remove(UUID)
+    assert (tmp_path / "xl.log").read_text() == f"destroy {DOMID}\n"
+    assert hypervisor.guests() == {}
+    assert not (tmp_path / "created").exists()
+
+
+def test_boot_creates_domain_from_description_unless_one_exists(
+    dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path
+) -> None:
+    config = {"c_info": {"type": "pvh", "name": "shop--incoming", "uuid": UUID}, "b_info": {"bootloader": "pygrub"}}
+    info = replace(info_of(), config={"xl": json.dumps(config)})
+    with pytest.raises(HypervisorError, match=f"xl destroy {DOMID}"):
+        hypervisor.boot(info, tmp_path)
+    assert not (tmp_path / "created").exists()
+    dom0.guest.gone = True
+    hypervisor.boot(info, tmp_path)
+    created = json.loads((tmp_path / "created").read_text())
+    assert (created["c_info"]["name"], created["b_info"]) == ("shop", {"bootloader": "pygrub"})
+    assert state(XenHypervisor(tmp_path, NOTHING)) is DomainState.UNKNOWN, "the next agent must not boot it again"
+
+
+@pytest.mark.parametrize(("dom0_free", "xen_free"), [(1, 2), (2, 1)])
+def test_free_memory_is_the_smaller_one(
+    hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch, dom0_free: int, xen_free: int
+) -> None:
+    monkeypatch.setattr(hypervisors, "available_memory", lambda: dom0_free)
+    monkeypatch.setattr(inspection, "free_memory", lambda: xen_free)
+    assert hypervisor.free_memory() == 1
