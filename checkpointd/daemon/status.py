@@ -101,6 +101,7 @@ class PrimaryStatus(GuestStatus):
     output_dropped_age_ns: int | None = None  # time since the last drop
     sent_bytes: int = 0  # epoch data sent
     staged_bytes: int = 0  # the same before compression
+    peer_lost: bool = False  # in a cluster: the standby has timed out, or does not accept a session
     on_peer_loss: str = ""  # `--on-peer-loss`
     peer_fence_command: str | None = None  # the program of `--peer-fence-command`
     secondary: str = ""  # `--secondary`

@@ -226,7 +226,7 @@ class EmbeddedHypervisor:
             last_domain_file(self.namespace, uuid).unlink(missing_ok=True)
 
     def pause(self, info: DomainInfo) -> None:
-        toolstack.pause(info)
+        toolstack.isolate(info)
 
     def resume(self, info: DomainInfo) -> None:
         toolstack.unpause(info)

@@ -152,6 +152,11 @@ def pause(info: DomainInfo) -> None:
     _request(info, {"op": "pause"}, protocol.TIMEOUT)
 
 
+def isolate(info: DomainInfo) -> None:
+    """Pause the guest until unpause(), and release its UDP address for another host on this machine."""
+    _request(info, {"op": "isolate"}, protocol.TIMEOUT)
+
+
 def unpause(info: DomainInfo) -> None:
     _request(info, {"op": "unpause"}, protocol.TIMEOUT)
 
