@@ -10,16 +10,18 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
+from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
-from checkpointd.ha import start_gate
+from checkpointd.ha import permits, start_gate
 from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.ha.ownership import Ownership, PeerAddress, Side
 from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError
 from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
+from checkpointd.primary import managed
 from checkpointd.primary.machine.exit_status import NextAction
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import identity_of
@@ -64,6 +66,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
     with ExitStack() as stack:
         # Once per process, not per engine: systemd kills the process soon after this message.
         stack.callback(systemd.notify, systemd.STOPPING)
+        stack.callback(wake_agent, options.run_dir)  # once the guest's lock is released
         writer = stack.enter_context(logs.started(options.log_level, options.log_format))
         native.self_test()
         malloc.retain_freed_memory()
@@ -75,21 +78,31 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         info = _find(hypervisor, options, lambda: stop.requested)
         stack.enter_context(lock_guest(options.state_dir, info))
         records = hypervisor.records(options.state_dir)
+        first = records.load(info.uuid)
+        options = managed.engine_options(options, first, info.name)
         context = new_context()
         stack.callback(context.term)
         unprotected = None
         while True:
-            status = _protect(options, hypervisor, info, records, context, writer, stop, on_progress, unprotected)
+            status = _protect(
+                options, hypervisor, info, records, first, context, writer, stop, on_progress, unprotected
+            )
             action, unprotected = status.next_action(stop_requested=stop.requested), status.unprotected
             if action is NextAction.RESIZE:
                 log.info("Protection is paused to resize the guest's disks.")
             else:
                 log.log(logging.ERROR if status.exit_code else logging.INFO, "%s", status.reason)
-            _store_exit(records, info, status)
+            stored = _store_exit(records, options.run_dir, info, status, first.cluster_term)
             if status.failed_over or status.switched_over:  # skip the toolstack's actions: nothing may be started here
                 return status.exit_code
+            if first.cluster and (status.detached or action is NextAction.NEW_TERM):
+                if stored and not status.detached:  # an operator has overridden the swap
+                    hypervisor.unblock_output(info)
+                return status.exit_code
             if status.guest is EndReason.REBOOT:
-                start_gate.wait(records, info.uuid, log.error, lambda: stop.requested)
+                start_gate.wait(records, info.uuid, log.error, lambda: stop.requested, run_dir=options.run_dir)
+                if first.cluster and stop.requested:  # the gate has not opened, so the agent completes the reboot
+                    return status.exit_code
             if action is not NextAction.RESIZE:
                 hypervisor.handle_shutdown(info, status.guest)
             match action:
@@ -163,7 +176,7 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
             reason,
         )
         if reason is EndReason.REBOOT:
-            start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped)
+            start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped, run_dir=options.run_dir)
         hypervisor.handle_shutdown(info, reason)
     # The toolstack may be recreating the domain. After a clean shutdown, the last engine has already waited for that.
     _await_domain(hypervisor, uuid, stopped, RECREATE_TIMEOUT if left or record.secondary is not None else 0.0)
@@ -185,20 +198,29 @@ def _await_domain(
     return None
 
 
-def _store_exit(records: OwnershipStore, info: DomainInfo, status: ExitStatus) -> None:
-    """Update the ownership record after an engine has stopped. Raises StateError if a later term cannot be stored."""
+def _store_exit(
+    records: OwnershipStore, run_dir: Path, info: DomainInfo, status: ExitStatus, cluster_term: int = 0
+) -> bool:
+    """Update the ownership record after an engine of this `cluster_term` has stopped. Return whether the result was
+    stored. Raises StateError if a later term cannot be stored.
+    """
+    current = False
 
     def updated(record: Ownership) -> Ownership:
-        # A failover within this host, or the guest's next domain, may have changed the record meanwhile.
-        return status.apply_to(record) if record.domain == identity_of(info) else record
+        # A failover within this host, the guest's next domain or the agent may have changed the record meanwhile.
+        nonlocal current
+        current = (record.domain, record.cluster_term) == (identity_of(info), cluster_term)
+        return status.apply_to(record) if current else record
 
     try:
-        records.update(info.uuid, updated)
+        permits.update(records, run_dir, info.uuid, updated)
     except StateError as error:
         if status.later_term is not None:
             raise
         # The next engine and the start gate then assume that a replica exists.
         log.warning("Cannot record the end of protection, so the guest's next start may need the secondary. %s", error)
+        return False
+    return current
 
 
 def _after_reboot(
@@ -221,24 +243,36 @@ def _protect(
     hypervisor: Hypervisor,
     info: DomainInfo,
     records: OwnershipStore,
+    first: Ownership,
     context: Context,
     writer: logs.LogWriter,
     stop: StopRequest,
     on_progress: Callable[[int, int], None] | None,
     unprotected: Problem | None,
 ) -> ExitStatus:
-    """Run one engine. `unprotected`: why the guest is known to have no replica; None: one may exist."""
+    """Run one engine. `first`: the ownership record at the start of this process. `unprotected`: why the guest is known
+    to have no replica; None: one may exist.
+    """
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.primary.machine import PrimaryState
     from checkpointd.primary.service import PrimaryService
     from checkpointd.wire.bulk_client import BulkLink
     from checkpointd.wire.control_client import ControlLink
 
-    keys, endpoint = client_keys(options)
+    def update(change: Callable[[Ownership], Ownership]) -> Ownership:
+        def in_term(old: Ownership) -> Ownership:
+            managed.require_term(old, first.cluster_term)
+            return change(old)
+
+        return records.update(info.uuid, in_term)
+
+    standby = first.peer if first.cluster else None
+    keys, endpoint = client_keys(options, standby.key if standby else "")
     with ExitStack() as stack:
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
         before = records.load(info.uuid)
+        managed.require_term(before, first.cluster_term)
         replicated = before.secondary is Side.PEER  # an earlier engine did not shut down cleanly
         handed_over = before.handed_over if before.domain == identity_of(info) else 0
         if replicated and before.domain != identity_of(info):
@@ -247,8 +281,8 @@ def _protect(
             domain.output.plug()
         for risk in domain.unsafe:
             log.warning("Running with an --unsafe option: %s", risk)
-        secondary = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
-        if replicated and before.peer is not None and before.peer != secondary:
+        secondary = standby or PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
+        if replicated and not standby and before.peer is not None and before.peer != secondary:
             raise UsageError(
                 f"--secondary is {options.secondary}, but the secondary at {before.peer.host} may still have a replica "
                 f"of {info.name} and could fail over. Either run the primary with the previous secondary and stop it "
@@ -258,9 +292,8 @@ def _protect(
         volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
         record = before
         if not handed_over:  # otherwise the secondary may continue the record's generation, so it must not change
-            record = records.update(
-                info.uuid,
-                lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(secondary, domain.info.disks),
+            record = update(
+                lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(secondary, domain.info.disks)
             )
         if unprotected:
             domain.output.unplug()
@@ -275,8 +308,9 @@ def _protect(
             replicated=replicated,
             unprotected=unprotected,
             generations=record.generations,
+            managed=first.cluster is not None,
             handed_over=handed_over,
-            store_handover=lambda epoch: records.update(info.uuid, lambda old: replace(old, handed_over=epoch)),
+            store_handover=lambda epoch: update(lambda old: replace(old, handed_over=epoch)),
             reserve=epochs.reserve,
             control=lambda deliver, fatal: ControlLink(
                 context,
@@ -352,11 +386,13 @@ def _run_engine(
             "status": engine.status,
             "standalone": engine.standalone,
             "resize": engine.resize,
+            "detach": engine.detach,
             "switchover": engine.switchover,
         },
     )
     stop.serving(engine.stop)
     systemd.notify(systemd.READY, systemd.status(engine.status().state))
+    wake_agent(options.run_dir)
     try:
         return engine.run()
     except Exception as error:
@@ -364,12 +400,16 @@ def _run_engine(
         raise
 
 
-def client_keys(options: PrimaryOptions) -> tuple[Any, Endpoint]:
-    """Return this host's key pair, and the secondary's endpoint. Raises KeyFileError."""
+def client_keys(options: PrimaryOptions, standby_key: str = "") -> tuple[Any, Endpoint]:
+    """Return this host's key pair, and the secondary's endpoint. `standby_key`: its public key, if a cluster's record
+    names it. Raises KeyFileError.
+    """
     address = options.secondary
     keys = KeyStore(options.state_dir / "keys")
     own, trusted = keys.own(), keys.trusted()
-    if address.host in trusted:
+    if standby_key:
+        public = standby_key.encode()
+    elif address.host in trusted:
         public = trusted[address.host]
     elif is_loopback(address.host):
         public = own.public

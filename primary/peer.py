@@ -47,11 +47,12 @@ class SecondaryPeer:
         synced: Callable[[int], None],
         on_checksums: Callable[[messages.RegionsReply], object],
         generations: tuple[str, ...] = (),
+        managed: bool = False,
     ) -> None:
         """`part_bytes`: the most memory that one part takes on the secondary. `watch` returns a Fence that detects the
         exit of the secondary's process. `introduce` is called with each session's number before its first message.
         `synced` is called with each epoch that is durable on the secondary's disks, and `on_checksums` with each reply
-        about disk regions. `generations`: see Hello.
+        about disk regions. `generations`, `managed`: see Hello.
         """
         self._domain = domain
         self._term = term
@@ -62,6 +63,7 @@ class SecondaryPeer:
         self._synced = synced
         self._on_checksums = on_checksums
         self._generations = generations
+        self._managed = managed
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
         self._process: HostIdentity | None = None  # the process that accepted the last session
         self._watched: Fence | None = None  # detects its exit
@@ -89,6 +91,7 @@ class SecondaryPeer:
             first_epoch=first_epoch,
             resume=resume,
             generations=self._generations,
+            managed=self._managed,
         )
 
     def receive(self, session: int, message: messages.Message) -> SessionMessage | None:

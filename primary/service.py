@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
+from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import PrimaryStatus, unsafe_settings
@@ -84,6 +85,7 @@ class PrimaryService:
         replicated: bool,
         unprotected: Problem | None = None,
         generations: tuple[str, ...] = (),
+        managed: bool = False,
         handed_over: int = 0,
         store_handover: Callable[[int], object],
         reserve: Callable[[int], None],
@@ -94,9 +96,10 @@ class PrimaryService:
         introduce: Callable[[int], object] = lambda session: None,
     ) -> None:
         """`term`, `replicated`, `unprotected`: see PrimaryMachine. `first_epoch`: above every epoch number used before.
-        `generations`: see Hello. `reserve`: see Checkpointer. `watch`, `introduce`: see SecondaryPeer. `control`
-        creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the bulk
-        link. `handed_over`: see Ownership. `store_handover` stores a new value of it durably, or raises StateError.
+        `generations`, `managed`: see Hello. `reserve`: see Checkpointer. `watch`, `introduce`: see SecondaryPeer.
+        `control` creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the
+        bulk link. `handed_over`: see Ownership. `store_handover` stores a new value of it durably, or raises
+        StateError.
         """
         self._options = options
         self._domain = domain
@@ -118,7 +121,7 @@ class PrimaryService:
             )
         arena_pages = min(options.checkpoint_buffer // PAGE_SIZE, info.nr_pfns)
         self._machine = PrimaryMachine(
-            primary_policy(options, domain, arena_pages),
+            primary_policy(options, domain, arena_pages, managed=managed),
             first_epoch,
             time.monotonic_ns(),
             buffering=domain.output.stats().buffering,
@@ -140,6 +143,7 @@ class PrimaryService:
             synced=lambda epoch: self._checkpointer.synced(epoch),
             on_checksums=self._on_checksums,
             generations=generations,
+            managed=managed,
         )
         self._memory = MemoryCapture(
             domain.table,
@@ -181,6 +185,16 @@ class PrimaryService:
     def stop(self) -> None:
         """Stop protection cleanly. run() returns once the replica is invalidated, or that request has timed out."""
         self._events.put(e.StopRequested())
+
+    def detach(self) -> None:
+        """Make run() return at once, without a message to the secondary. Blocked output stays blocked. Raises
+        OwnershipError in a pair, whose secondary would then fence this host.
+        """
+        if not self._machine.policy.managed:
+            raise OwnershipError(
+                f"{self._domain.info.name} is not in a cluster. Stop its primary with SIGTERM instead."
+            )
+        self._events.put(e.DetachRequested())
 
     def resize(self) -> None:
         """Stop like stop(), so that the guest's disks can be grown before protection restarts."""
@@ -252,6 +266,7 @@ class PrimaryService:
             confirmable=machine.awaits_peer or state is PrimaryState.HANDED_OVER,
             switching=switching,
             switchover_problem=machine.switchover_problem,
+            peer_lost=machine.peer_lost,
             on_peer_loss=options.on_peer_loss,
             peer_fence_command=options.peer_fence_command[0] if options.peer_fence_command else None,
             secondary=str(options.secondary),
@@ -367,7 +382,7 @@ class PrimaryService:
         self._observe()
 
     def _handle(self, event: e.PrimaryEvent) -> None:
-        before = self._machine.state
+        before, was_lost = self._machine.state, self._machine.peer_lost
         result: e.PrimaryEvent | None = event
         while result is not None:
             instructions = self._machine.handle(result, time.monotonic_ns())
@@ -381,6 +396,8 @@ class PrimaryService:
             self._switchover_requested = False
         if self._machine.state is not before:
             self._publish_state(before)
+        if (self._machine.state, self._machine.peer_lost) != (before, was_lost):
+            wake_agent(self._options.run_dir)
 
     def _publish_state(self, before: PrimaryState) -> None:
         info, state, reason = self._domain.info, self._machine.state, self._machine.reason
@@ -488,7 +505,7 @@ class PrimaryService:
         try:
             failpoints.point("primary.before-handover")
             self._store_handover(epoch)
-        except (StateError, failpoints.InjectedFault) as error:
+        except (StateError, OwnershipError, failpoints.InjectedFault) as error:
             return e.HandoverNotStored(problems.handover_not_stored(str(error)))
         failpoints.point("primary.handover-stored")
         self._unless_ended(self._domain.isolate)

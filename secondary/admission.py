@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.util.domain_info import identity_of
-from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
+from checkpointd.util.errors import CheckpointdError, HypervisorError, OwnershipError, StateError
 from checkpointd.util.proc import is_this_boot
 
 if TYPE_CHECKING:
@@ -62,10 +62,19 @@ class Admission:
             "give it a new UUID. Otherwise destroy the other guest first."
         )
 
+    def refuse_managed(self, info: DomainInfo) -> NoReturn:
+        """Raise OwnershipError for the primary of a pair whose guest belongs to this host's cluster."""
+        raise OwnershipError(
+            f"{info.name} belongs to the cluster of the secondary's host. To protect it in a pair, run `checkpointd "
+            f"unprotect {info.name}` first."
+        )
+
 
 def refusal_code(error: CheckpointdError) -> str:
     """Return the code of the REFUSED message for this error (docs/reference/wire-protocol.md)."""
     match error:
+        case OwnershipError():
+            return "managed"
         case StateError():
             return "state"
         case HypervisorError():

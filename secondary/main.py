@@ -62,6 +62,10 @@ def run_secondary(options: SecondaryOptions) -> int:
                 "status": service.status,
                 "failover": service.failover,
                 "release": service.release,
+                "claim": service.claim,
+                "promote": service.promote,
+                "cancel_promotion": service.cancel_promotion,
+                "drop_replica": service.drop_replica,
                 **service.disk_commands(),
             },
         )

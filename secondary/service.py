@@ -15,11 +15,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import history
+from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.crash_report import CrashReport
 from checkpointd.daemon.status import SecondaryStatus, unsafe_settings
-from checkpointd.ha import arbiter
+from checkpointd.ha import arbiter, permits
+from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import Lineage
+from checkpointd.ha.ownership import Lineage, Ownership
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.context import DriverContext, ReplicaFacts
@@ -28,12 +30,15 @@ from checkpointd.secondary.guest.fencer import create_fence, fence_scope
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.machine import SecondaryState, handover
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.util import codec, failpoints
 from checkpointd.util.domain_info import identity_of
-from checkpointd.util.errors import CheckpointdError, FenceError, OwnershipError, StateError
+from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, UsageError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, uptime_ns
@@ -48,7 +53,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.ownership import FailoverRecord, Ownership
+    from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
     from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
     from checkpointd.wire.frames import FrameError, Header
@@ -66,6 +71,7 @@ MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 # ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
 STUCK_NS = 20_000_000_000
 RELEASE_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
+DROP_TIMEOUT = 1.0  # s that a command waits for a dropped replica's volumes to be closed; it succeeds regardless
 CLOSE_THREADS = 8  # drivers that are closed concurrently at exit
 
 
@@ -111,6 +117,7 @@ class SecondaryService:
             promote_paused=options.promote_paused,
             budget=self._budget,
             failover_log=self._failover_log,
+            run_dir=options.run_dir,
             make_fence=make_fence or partial(create_fence, options, hypervisor),
             identity=identify(),
             clock=clock,
@@ -152,6 +159,8 @@ class SecondaryService:
         for record in records:
             OverwriteCheck(self._records, self._hypervisor, record.uuid).end()  # memory replicas die with the process
         for record in shown:
+            if record.cluster and record.failover:  # the last process may have died before the claim was synced
+                self._records.update(record.uuid, lambda unchanged: unchanged)
             name = names.get(record.uuid) or record.name or (record.failover.name if record.failover else "")
             self._add_driver(record, name, record.failover, last.get(record.uuid)).scan_disks(record)
 
@@ -230,6 +239,93 @@ class SecondaryService:
             "the guest's primary, check `checkpointd status`, and retry."
         )
 
+    def claim(self, guest: str, term: int) -> None:
+        """Begin to claim `guest`, a UUID, whose primary is lost in `term`. The state is `claimed` once the claim is
+        stored. Idempotent. Raises OwnershipError without such a replica.
+        """
+        self._command(guest, lambda driver: driver.claim(term))
+
+    def promote(self, guest: str, record: Any) -> None:
+        """Adopt `record`, an encoded ClusterRecord with which this host's claim has won, and begin to start the guest.
+        The state is then `promoting`, `active` or `failed`. Idempotent. Raises OwnershipError and StateError.
+        """
+        try:
+            won = codec.decode(ClusterRecord, record)
+        except codec.CodecError as error:
+            raise UsageError(f"The record for {guest} is invalid: {error}. Nothing was changed.") from None
+
+        def promoted(old: Ownership) -> Ownership:
+            stored = old.cluster
+            if stored is None or won.owner != stored.host or not (stored.has_claim or stored.record == won):
+                raise OwnershipError(
+                    f"This host has no claim to {old.display_name} that term {won.term} could follow from. Nothing "
+                    "was changed. Check `checkpointd status`."
+                )
+            return old.adopted(stored.host, won, None)
+
+        failpoints.point("secondary.before-promote")
+        permits.update(self._records, self._options.run_dir, guest, promoted)
+        failpoints.point("secondary.after-term")
+        self._command(guest)
+
+    def cancel_promotion(self, guest: str) -> None:
+        """Make sure that `guest` is never started from its replica, and withdraw its permit. Idempotent. Raises
+        OwnershipError if it may have run here, and StateError.
+        """
+        permits.update(self._records, self._options.run_dir, guest, Ownership.promotion_cancelled)
+        failpoints.point("secondary.after-cancel")
+        self._command(guest, await_replica=True)
+
+    def drop_replica(self, guest: str, term: int) -> None:
+        """Drop a replica of `guest` from before `term`. Raises OwnershipError unless this host has adopted that term,
+        or the guest has left the cluster: until then the replica may belong to a claim that has won.
+        """
+        record = self._records.load(guest)
+        if record.cluster and record.term < term:
+            raise OwnershipError(
+                f"The replica of {record.display_name} is not dropped, because this host has not adopted term {term}. "
+                "Check `checkpointd status`."
+            )
+        if (driver := self._drivers.get(guest)) and driver.managed:
+            self._command(guest, await_replica=True)
+
+    def _command(
+        self, guest: str, run: Callable[[GuestDriver], None] = lambda _: None, *, await_replica: bool = False
+    ) -> None:
+        """On the server thread, pass the stored record to a managed guest's driver, and then call `run`. Raises what
+        that raises, and DaemonError.
+        """
+        results: queue.SimpleQueue[CheckpointdError | None] = queue.SimpleQueue()
+
+        def call() -> None:
+            try:
+                record = self._records.load(guest)
+                driver = self._follow(record)
+                if driver is None and record.cluster:
+                    driver = self._admit(record)
+                if driver is None or not driver.managed:
+                    raise OwnershipError(f"{record.display_name} is not in a cluster. Nothing was changed.")
+                run(driver)
+            except CheckpointdError as error:
+                results.put(error)
+            else:
+                results.put(None)
+                if await_replica:
+                    driver.after_replica_jobs(lambda: results.put(None))
+
+        self._server.post(call)
+        try:
+            error = results.get(timeout=RELEASE_TIMEOUT - DROP_TIMEOUT)
+        except queue.Empty:
+            raise DaemonError(
+                "The secondary is overloaded or exiting. Check `checkpointd status`, and retry."
+            ) from None
+        if error:
+            raise error
+        if await_replica:
+            with suppress(queue.Empty):
+                results.get(timeout=DROP_TIMEOUT)
+
     def disk_commands(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers behind `checkpointd disk freeze`. Each takes a UUID and VolumeFreezer's arguments."""
 
@@ -290,7 +386,6 @@ class SecondaryService:
 
     def _on_start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
         """Answer the start gate of the guest's other host. Without a reply, that gate stays closed."""
-        driver = self._drivers.get(request.uuid)
         running = self._runs_other_domain(request.uuid, request.domain)
         try:
             record = self._records.load(request.uuid)
@@ -301,12 +396,16 @@ class SecondaryService:
                 error,
             )
             return
+        driver = self._follow(record)
         refusal = arbiter.objection(
             record,
             Lineage(request.generations, request.domain),
             running=running is not False,
             replica=driver is not None and driver.may_promote,
+            term=request.cluster_term,
         )
+        if driver and refusal is None and admits(record, peer.key.decode(), request.cluster_term):
+            driver.handle(ev.BootPermitted(request.cluster_term))
         reply = messages.StartReply(refusal)
         send = partial(self._server.send, peer, reply, session=header.session, term=header.term)
         if request.discarded and driver is not None and record.conflict:
@@ -324,6 +423,8 @@ class SecondaryService:
         except StateError as error:
             reply = messages.HandoverReply(messages.HandoverOutcome.PENDING, Problem("record-unreadable", str(error)))
         else:
+            if record.cluster:
+                return
             reply = handover.from_record(record, header.term, guest_here=self._runs_other_domain(uuid, quiet=True))
         self._server.send(peer, reply, session=header.session, term=header.term)
 
@@ -335,22 +436,29 @@ class SecondaryService:
     def _on_hello(self, peer: Peer, hello: messages.Hello) -> None:
         info, uuid = hello.info, hello.info.uuid
         retry = self._unanswered.pop(uuid, None) is not None
-        driver = self._drivers.get(uuid)
-        idle = driver is None or driver.is_idle
-        failed_over = driver is not None and driver.failed_over
-        if self._stopping and idle:
-            if driver is not None:
-                driver.on_hello_during_exit()
-            return  # the next process answers
         try:
+            record = self._records.load(uuid)
+            driver = self._follow(record)
+            if hello.managed and not self._admits_managed(peer, hello, record, driver):
+                return
+            if record.cluster and not hello.managed:
+                self._admission.refuse_managed(info)
+            if driver is not None and driver.managed and not hello.managed:
+                self._remove_driver(driver)
+                driver = None
+            idle = driver is None or driver.is_idle
+            failed_over = driver is not None and driver.failed_over
+            if self._stopping and idle:
+                if driver is not None:
+                    driver.on_hello_during_exit()
+                return  # the next process answers
             self._admission.require(info, self._other_replica_pages(driver, info))
             # The hypervisor is not queried for a guest that has a session or a replica here.
             here = self._runs_other_domain(uuid, identity_of(info), quiet=retry) if idle or failed_over else False
             if here is None:  # a wrong reply would pause the guest on the primary, or let it run twice
                 self._unanswered[uuid] = (peer, hello)
                 return
-            record = self._records.load(uuid)
-            if here and not (record.generations or failed_over):
+            if here and not (record.generations or failed_over or hello.managed):
                 self._admission.refuse_clone(info)  # otherwise the lineage of the two copies decides
             driver = driver or self._admit(record)
         except CheckpointdError as error:
@@ -361,7 +469,31 @@ class SecondaryService:
         self._metrics.name(uuid, info.name)
         driver.on_hello(peer, hello, record, guest_here=here)
 
+    def _admits_managed(self, peer: Peer, hello: messages.Hello, record: Ownership, driver: GuestDriver | None) -> bool:
+        """Return whether to answer the HELLO of a cluster's engine. It is never refused for its term: an early one is
+        repeated until this host has adopted that term, and the sender's agent stops an obsolete one.
+        """
+        if admits(record, peer.key.decode(), hello.term) and not (driver and driver.machine.silent):
+            return True
+        log.debug("%s: Ignored a HELLO of term %d from %s.", record.uuid, hello.term, peer.address)
+        self._dropped["HELLO"] += 1
+        return False
+
     # ------------------------------------------------------------ drivers
+
+    def _follow(self, record: Ownership) -> GuestDriver | None:
+        """Return the guest's driver, if any, after it has taken over what the agent has changed in the record."""
+        driver = self._drivers.get(record.uuid)
+        if driver is not None and driver.managed:
+            driver.handle(ev.RecordLoaded(record))
+        elif driver is not None and record.cluster:
+            self._remove_driver(driver)
+            return None
+        return driver
+
+    def _remove_driver(self, driver: GuestDriver) -> None:
+        del self._drivers[driver.uuid]
+        driver.close()
 
     def _other_replica_pages(self, driver: GuestDriver | None, info: DomainInfo) -> int:
         """Count the pages of the other replicas. Return 0 if this guest's replica already has its memory, or if the
@@ -375,8 +507,7 @@ class SecondaryService:
         """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
         if len(self._drivers) >= MAX_DOMAINS:
             for driver in [driver for driver in self._drivers.values() if driver.is_obsolete]:
-                del self._drivers[driver.uuid]
-                driver.close()
+                self._remove_driver(driver)
         if len(self._drivers) >= MAX_DOMAINS:
             raise CheckpointdError(
                 f"The secondary has reached its limit of {MAX_DOMAINS} guests. Use another secondary for this guest."
@@ -421,6 +552,7 @@ class SecondaryService:
         return [each for each in others if each]
 
     def _on_state_change(self, change: StateChange) -> None:
+        wake_agent(self._options.run_dir)
         if self.on_state:
             self.on_state(change)
 

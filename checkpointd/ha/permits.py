@@ -52,6 +52,8 @@ def update(records: OwnershipStore, run_dir: Path, uuid: str, change: Callable[[
     def changed(old: Ownership) -> Ownership:
         # The permit is changed first, and under the record's lock. A new one is not valid until the record is stored.
         new = change(old)
+        if old.cluster is None and new.cluster is None:
+            return new
         try:
             if not _may_have_permit(new):
                 path.unlink(missing_ok=True)

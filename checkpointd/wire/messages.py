@@ -271,7 +271,7 @@ class StartRequest:
     generations: _Generations  # of the sender's copy
     domain: _DomainIdentity = ""  # identity_of() that copy's domain; "": it does not run
     discarded: bool = False  # an operator has discarded that copy, which resolves a split brain
-    term: Count = 0  # the sender's term in the cluster; 0: the guest is in a pair
+    cluster_term: Count = 0  # the sender's term in the cluster; 0: the guest is in a pair
 
 
 # -------------------------------------------------------------------- from the secondary

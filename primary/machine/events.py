@@ -283,6 +283,11 @@ class HandoverOverridden(PrimaryEvent):
     later_term: int  # as in PeerFenced
 
 
+@dataclass(frozen=True, slots=True)
+class DetachRequested(PrimaryEvent):
+    """The cluster's agent ends this engine's term. The secondary gets no message, and blocked output stays blocked."""
+
+
 # ---------------------------------------------------------------- instructions
 
 

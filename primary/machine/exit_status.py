@@ -34,11 +34,12 @@ class ExitStatus:
     failed_over: bool = False  # the guest runs on the secondary, and stays paused here
     switched_over: bool = False  # the secondary has started the guest after a handover, so its domain here is obsolete
     pause_ns: int | None = None  # how long that switchover has stopped the guest; None: not known
+    detached: bool = False  # the cluster's agent has ended the engine, and does all that follows
     resize: bool = False  # the engine was stopped in order to grow the guest's disks
     split_brain: Problem | None = None  # as described by the secondary
 
     def next_action(self, *, stop_requested: bool) -> NextAction:
-        if self.failed_over or self.switched_over:
+        if self.failed_over or self.switched_over or self.detached:
             return NextAction.EXIT
         if self.later_term is not None:
             return NextAction.NEW_TERM

@@ -16,6 +16,7 @@
     handed-over               stopped       the guest runs on the secondary, SIGTERM, or an operator's override
     any                       stopping      SIGTERM, the guest ends, or protection is aborted, and a replica may exist
     stopping                  stopped       the replica is invalidated, or the request times out
+    any                       stopped       the cluster's agent detaches the engine
     any                       stopped       no replica exists, the session is refused, or this host is lost
     disconnected, connecting  stopped       the secondary is fenced; another engine continues in a later term
 
@@ -65,6 +66,8 @@ if TYPE_CHECKING:
 # --peer-timeout is multiplied by this while the secondary has no epoch and no output is buffered. On a slow link, as
 # between hosts that have just booted, a full sync that is interrupted at every timeout might never complete.
 FULL_SYNC_TIMEOUT_FACTOR = 10
+# The same for a cluster's standby to accept a session while output is buffered. It covers one repeated HELLO.
+BLOCKED_CONNECT_TIMEOUT_FACTOR = 2
 # ns; the first and the longest delay before retrying a session that was refused because of the secondary's storage.
 FIRST_RETRY_NS = 1_000_000_000
 LAST_RETRY_NS = 30_000_000_000
@@ -126,6 +129,9 @@ class PrimaryMachine:
         self.acked_epoch: int | None = None  # cleared by a full sync, and when the secondary drops its replica
         self.output = OutputCommit(buffering=buffering, replicated=replicated)
         self.peer_up = False  # the secondary has accepted the session, and has not timed out since
+        # The agent should replace the standby: it has timed out, or accepts no session. Only for a managed guest.
+        self.peer_lost = False
+        self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
@@ -198,7 +204,9 @@ class PrimaryMachine:
             return []
         self._now, self._out = now, []
         self._fence_timer.loop_ran(now)
-        if self._handover is None:
+        if isinstance(event, e.DetachRequested):
+            self._exit(ExitStatus(0, problems.DETACHED, detached=True))
+        elif self._handover is None:
             self._dispatch(event)
         else:
             self._dispatch_handed_over(event, self._handover)
@@ -315,6 +323,8 @@ class PrimaryMachine:
         timed_out = self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
         self._tick_switchover()
+        if self.state is PrimaryState.CONNECTING and self.policy.managed:
+            self._check_connecting(event.last_contact_ns)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
             self._check_output_delay(event.waiting_ns)
         must_fence = event.can_fence and self.awaits_peer and event.waiting_ns  # only if a client is waiting
@@ -347,6 +357,12 @@ class PrimaryMachine:
             self._hello_ns = self._now
             self._emit(e.SendHello(resume=True))
         return timed_out
+
+    def _check_connecting(self, last_contact_ns: int) -> None:
+        """Report a standby that accepts no session. It gets more time while no client waits for it."""
+        factor = BLOCKED_CONNECT_TIMEOUT_FACTOR if self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
+        waited_ns = self._now - max(self._connecting_ns, last_contact_ns)
+        self.peer_lost |= self._retry_ns is not None or waited_ns > factor * self.policy.peer_timeout_ns
 
     def _check_progress(self, sent: int) -> None:
         head = self._in_flight.head
@@ -708,6 +724,8 @@ class PrimaryMachine:
             case e.HelloAcked():
                 self._had_session = True
                 self._send_request(handover)
+            case e.HandoverCompleted() | e.HandoverDeclined() if self.policy.managed:
+                pass  # only the record in etcd decides
             case e.HandoverPending(problem):
                 self.reason = problems.handed_over(handover.request.epoch, problem)
             case e.HandoverCompleted():
@@ -784,9 +802,10 @@ class PrimaryMachine:
 
     def _on_refused(self, event: e.RefusedReceived) -> None:
         """Exit. Pause the guest only if the secondary's term is later: otherwise this may be the only running copy."""
-        if event.code == "returned" and self._shutdown is None:
+        in_pair = not self.policy.managed  # in a cluster, no reply changes the term or the owner
+        if in_pair and event.code == "returned" and self._shutdown is None:
             self._exit(ExitStatus(0, problems.LATER_TERM, later_term=event.term + 1))
-        elif event.code in ("active", "term") and event.term > self._term:
+        elif in_pair and event.code in ("active", "term") and event.term > self._term:
             self._emit(e.PauseGuest())
             self._exit(ExitStatus(RefusedError.exit_code, problems.failed_over(event.text), failed_over=True))
         else:
@@ -820,6 +839,9 @@ class PrimaryMachine:
         if state is not PrimaryState.PROTECTED and reason is not None:
             self._cancel_switchover(reason)
         self._handover = None
+        if state is not self.state:
+            self._connecting_ns = self._now
+            self.peer_lost = self.policy.managed and state is PrimaryState.DISCONNECTED
         self.state = state
         self.reason = reason
         self._retry_ns = None

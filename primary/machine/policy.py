@@ -33,6 +33,7 @@ class PrimaryPolicy:
     stall_timeout_ns: int
     max_output_delay_ns: int  # 0: unlimited
     max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
+    managed: bool = False  # the guest belongs to a cluster, whose agents decide all terms
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
     fence_delay_ns: int = 0  # --fence-delay
@@ -53,8 +54,11 @@ class PrimaryPolicy:
         return self if min_ns <= self.peer_timeout_ns else replace(self, peer_timeout_ns=min_ns)
 
 
-def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) -> PrimaryPolicy:
+def primary_policy(
+    options: PrimaryOptions, domain: Domain, arena_pages: int, *, managed: bool = False
+) -> PrimaryPolicy:
     return PrimaryPolicy(
+        managed=managed,
         interval=interval_policy(options),
         arenas=options.checkpoint_buffers,
         arena_pages=arena_pages,

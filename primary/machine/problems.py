@@ -317,6 +317,7 @@ def switched_over(pause_ns: int | None) -> Problem:
 
 STOP_REQUESTED = Problem("stop-requested", "Protection was stopped by the operator.")
 STOPPED = _extended(STOP_REQUESTED, "The guest runs unprotected.")
+DETACHED = Problem("detached", "The agent has stopped this engine. Blocked output stays blocked until it decides.")
 HOST_LOST = Problem(
     "host-lost",
     "The guest's host is lost.",

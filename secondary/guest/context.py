@@ -39,6 +39,7 @@ class DriverContext:
     promote_paused: bool  # a promoted guest stays paused until an operator unpauses it
     budget: Budget
     failover_log: FailoverLog
+    run_dir: Path
     make_fence: Callable[[DomainInfo, str], Fence]  # (guest, primary's address)
     identity: HostIdentity  # of this process
     clock: Callable[[], int]  # ns; monotonic, and includes host suspend (uptime_ns())

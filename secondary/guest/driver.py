@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.ha.arbiter import RefusalCode
-from checkpointd.ha.fencing.base import FenceResult
+from checkpointd.ha.fencing.base import FenceResult, NoFence
 from checkpointd.ha.ownership import Side
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
+from checkpointd.secondary.guest import claims
 from checkpointd.secondary.guest.context import ReplicaFacts
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.fencer import Fencer
@@ -29,14 +30,22 @@ from checkpointd.secondary.guest.liveness import PeerLiveness
 from checkpointd.secondary.guest.monitor import FailoverMonitor
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.guest.switchover import SwitchoverResponder
-from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
+from checkpointd.secondary.machine import (
+    PROMOTED,
+    ClusterMachine,
+    FailoverPolicy,
+    SecondaryMachine,
+    SecondaryState,
+    problems,
+)
 from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.cluster import CLAIMS
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.receive.receiver import EpochReceiver
 from checkpointd.secondary.replica.digests import DigestSender
 from checkpointd.util import failpoints
-from checkpointd.util.errors import FenceError, StateError, VolumeError
+from checkpointd.util.errors import FenceError, OwnershipError, StateError, VolumeError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Header, Kind
@@ -79,9 +88,9 @@ class GuestDriver:
         """`unfinished` and `last`: the interrupted failover and the last state change of an earlier process."""
         timeouts, clock = context.timeouts, context.clock
         self.uuid = uuid = record.uuid
-        self.machine = SecondaryMachine(
-            FailoverPolicy(context.engine_restart_ns, timeouts.fence_ns), record, unfinished
-        )
+        self.managed = managed = record.cluster is not None  # a guest that joins or leaves a cluster gets a new driver
+        policy = FailoverPolicy(context.engine_restart_ns, timeouts.fence_ns)
+        self.machine = ClusterMachine(policy, record) if managed else SecondaryMachine(policy, record, unfinished)
         self.trace = EventTrace()
         self._reporter = GuestReporter(uuid, self.machine, name, unfinished, last)
         self._liveness = PeerLiveness(self.machine, timeouts, clock, partial(context.neighbours, uuid))
@@ -94,7 +103,8 @@ class GuestDriver:
         self._replica_jobs = JobThread(f"replica-{uuid[:8]}", link.post)
         self._fencer_jobs = JobThread(f"fencer-{uuid[:8]}", link.post)
         self._disk_jobs = JobThread(f"disks-{uuid[:8]}", link.post)
-        self._fencer = Fencer(uuid, context.failover_log, context.make_fence, timeouts.fence_ns / 1e9, clock)
+        make_fence = (lambda *_: NoFence()) if managed else context.make_fence
+        self._fencer = Fencer(uuid, context.failover_log, make_fence, timeouts.fence_ns / 1e9, clock)
         self._monitor = FailoverMonitor(
             f"monitor-{uuid[:8]}",
             self._fencer,
@@ -171,7 +181,7 @@ class GuestDriver:
     def ram_pages(self) -> int:
         """The number of pages that the replica takes or will take."""
         hello = self._connections.hello
-        return 0 if hello is None or self.state in (*PROMOTED, SecondaryState.INVALIDATED) else hello.info.ram_pages
+        return 0 if hello is None or self.is_idle or self.state in PROMOTED else hello.info.ram_pages
 
     def owns(self, peer: Peer, header: Header) -> bool:
         """Return whether a message belongs to the current session, and this peer opened that session."""
@@ -196,11 +206,12 @@ class GuestDriver:
 
     def supervisor_refusal(self, session: int, is_running: Callable[[], bool]) -> messages.Refused | None:
         """Return the reply to a supervisor without a session, if the guest has failed over. There is none if the guest
-        has since left this host and the supervisor belongs to a later engine.
+        has since left this host and the supervisor belongs to a later engine, or in a cluster: there the agent
+        stops a stale guest.
         """
         machine = self.machine
         later_engine = machine.state in PROMOTED and machine.session.number != session
-        if not machine.failed_over or (later_engine and not is_running()):
+        if self.managed or not machine.failed_over or (later_engine and not is_running()):
             return None
         return messages.Refused(session, machine.term, "active", str(machine.reason))
 
@@ -295,7 +306,7 @@ class GuestDriver:
             failpoints.point("secondary.handover")
             self._handover_ns = self._clock()
         self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header)))
-        return self._switchover.on_handover(peer, header)
+        return self.managed or self._switchover.on_handover(peer, header)  # in a cluster, the swap is the reply
 
     def _check_can_start(self, hello: messages.Hello) -> Problem | None:
         """Return why a promotion would fail now. Fencing does not count. May hang."""
@@ -311,7 +322,7 @@ class GuestDriver:
 
     def on_bad_frame(self, peer: Peer, text: str) -> None:
         """Suspend the session if the malformed frame arrived on one of its connections."""
-        if peer in (self._connections.peer, self._connections.bulk_peer):
+        if self.machine.session.number is not None and peer in (self._connections.peer, self._connections.bulk_peer):
             self.handle(ev.ProtocolFault(self._session, text))
 
     def _on_heartbeat(self, heartbeat: messages.Heartbeat) -> None:
@@ -430,7 +441,7 @@ class GuestDriver:
             self._failover_cause = "engine-lost"
         elif after is SecondaryState.STANDBY:
             self._failover_cause = "peer-timeout"
-            if before is not SecondaryState.PROBING:
+            if before not in (SecondaryState.PROBING, SecondaryState.PEER_LOST):
                 self._monitor.check_soon()
         elif started:
             if self.machine.handover:
@@ -489,6 +500,13 @@ class GuestDriver:
                 self._replica_jobs.submit(self._worker.flush_disks, partial(self._store_term, step))
             case ev.StoreTerm():
                 self._store_term(step, None)
+            case ev.StoreClaim():
+                # Once the claim is stored, the guest may have to boot from these volumes.
+                self._replica_jobs.submit(self._worker.flush_disks, partial(self._store_claim, step))
+            case ev.StoreOverride(term):
+                records, run_dir = self._context.failover_log.records, self._context.run_dir
+                store = partial(claims.store_override, records, run_dir, self.uuid, term)
+                self._fencer_jobs.submit(store, self._on_override_stored)
             case ev.StartGuest(epoch):
                 level = logging.DEBUG if self._reporter.retrying else logging.INFO
                 log.log(level, "%s: Starting the guest from epoch %d.", self.label, epoch)
@@ -570,6 +588,26 @@ class GuestDriver:
         else:
             self._fencer_jobs.submit(lambda: self._fencer.store_term(step), self.handle)
 
+    def _store_claim(self, step: ev.StoreClaim, flush_problem: Problem | None) -> None:
+        def stored(problem: Problem | None) -> None:
+            self.handle(
+                ev.ClaimFailed(step.term, str(problem), self._clock()) if problem else ev.ClaimStored(step.term)
+            )
+
+        def check() -> Problem | None:
+            return flush_problem or self._volume_monitor.before_fence()
+
+        records = self._context.failover_log.records
+        self._fencer_jobs.submit(partial(claims.store_claim, records, self.uuid, step, check), stored)
+
+    def _on_override_stored(self, problem: Problem | None) -> None:
+        try:
+            self.handle(ev.RecordLoaded(self._context.failover_log.records.load(self.uuid)))
+        except StateError as error:
+            problem = problem or Problem("record-unreadable", str(error))
+        if problem:
+            self._raise_alarm(problem)
+
     def _raise_alarm(self, problem: Problem) -> None:
         self._alarm = problem
         self._metrics.alarm()
@@ -628,6 +666,21 @@ class GuestDriver:
                 f"retry. To start the guest on the other host instead, run `checkpointd discard {self.uuid}` here."
             )
         self._fencer.forced_ns = now_ns
+        if self.managed:
+            self._link.post(partial(self.handle, ev.ClaimRequested(self.machine.term, forced=True)))
+
+    def claim(self, term: int) -> None:
+        """Begin the claim of a managed guest, unless it has begun. Raises OwnershipError if it cannot."""
+        self.handle(ev.ClaimRequested(term))
+        if self.machine.term != term or self.state not in CLAIMS:
+            raise OwnershipError(
+                f"{self.label} is not claimed in term {term}: its replica is {self.state} in term {self.machine.term}. "
+                f"{self.machine.reason or 'The primary is reachable.'}"
+            )
+
+    def after_replica_jobs(self, then: Callable[[], object]) -> None:
+        """Call `then` on the server thread once the replica thread has executed all earlier instructions."""
+        self._replica_jobs.submit(lambda: None, lambda _: ignore_result(then()))
 
     def release(self, reason: str, *, replica: bool, then: Callable[[bool], None]) -> None:
         """Drop this process's copy of the guest; a memory replica only with `replica`. `then` receives whether that

@@ -38,9 +38,13 @@ class Connections:
 
     def owns(self, key: bytes, session: int, term: int) -> bool:
         """Return whether this is the current session, and the peer with this key opened it."""
-        if self.hello is None or self.peer is None:
+        if self.hello is None or self.peer is None or not self._is_open(self.hello):
             return False
         return (self.peer.key, self.hello.session, self.hello.term) == (key, session, term)
+
+    def _is_open(self, hello: messages.Hello) -> bool:
+        """Return False once a claim or a later record of the cluster has ended the session."""
+        return hello.session == self._machine.session.number and not self._machine.silent
 
     def on_hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
         """Keep a HELLO until it is answered, and return its event."""
@@ -97,13 +101,13 @@ class Connections:
         """Send REFUSED in reply to this session's HELLO, or to the current engine if no HELLO is pending."""
         pending = self._pending.pop(session, None)
         peer = pending[0] if pending else self.peer
-        if peer is not None:
+        if peer is not None and not self._machine.silent:
             term = max(self._machine.term, self._stored_term)
             self._link.send(peer, messages.Refused(session, term, code, text), session=session, term=term)
 
     def send(self, message: messages.FromSecondary) -> None:
         """Send a message to the session's primary. If it is lost, the primary repeats its request."""
-        if self.peer and self.hello:
+        if self.peer and self.hello and self._is_open(self.hello):
             self._link.send(self.peer, message, session=self.hello.session, term=self.hello.term)
 
     def watch_for_hello(self) -> Callable[[], bool]:

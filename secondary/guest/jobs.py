@@ -21,6 +21,7 @@ class JobThread:
         """`post` schedules a call on the server thread."""
         self._post = post
         self._thread = ThreadPoolExecutor(1, name)
+        self._closed = False
 
     def submit(self, work: Callable[[], Result], then: Callable[[Result], None]) -> None:
         """Run `work` after all earlier jobs, then call `then` with its result on the server thread."""
@@ -31,12 +32,13 @@ class JobThread:
             except Exception as error:  # noqa: BLE001 - re-raised on the server thread
                 self._fail(error)
             else:
-                self._post(lambda: then(result))
+                self._post(lambda: None if self._closed else then(result))
 
         self._thread.submit(run)
 
     def close(self, last: Callable[[], None] | None = None) -> None:
-        """Wait for all jobs, run `last`, and end the thread. Raises what `last` raises."""
+        """Wait for all jobs, run `last`, and end the thread. Results are dropped. Raises what `last` raises."""
+        self._closed = True
         try:
             if last is not None:
                 self._thread.submit(last).result()

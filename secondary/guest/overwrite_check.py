@@ -58,7 +58,7 @@ class OverwriteCheck:
             # A volume may just have been created, and only the journal shows that one was overwritten in place.
             now = {each.path: each.identity for each in start_gate.probe_running(disks.paths)}
             opened = [replace(each, identity=each.identity or now[each.path], modified=exchanged) for each in volumes]
-            self._records.update(self._uuid, lambda record: self._as_secondary(record, info, address, source, opened))
+            self._records.update(self._uuid, lambda record: self._as_secondary(record, hello, address, source, opened))
 
         try:
             with disks.calls.timing("the guest's volumes"):
@@ -105,8 +105,11 @@ class OverwriteCheck:
             raise (SplitBrainError if refusal.code == RefusalCode.SPLIT_BRAIN else VolumeError)(str(refusal))
 
     def _as_secondary(
-        self, record: Ownership, info: DomainInfo, address: str, source: Lineage, volumes: Sequence[VolumeProbe]
+        self, record: Ownership, hello: Hello, address: str, source: Lineage, volumes: Sequence[VolumeProbe]
     ) -> Ownership:
+        info = hello.info
+        if record.cluster_term != (hello.term if hello.managed else 0):
+            raise StateError(f"The ownership of {info.name} has changed since the session began. Nothing is written.")
         if record.owner is Side.LOCAL and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
         self._require(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from checkpointd.secondary.machine.cluster import ClusterMachine as ClusterMachine
 from checkpointd.secondary.machine.machine import SecondaryMachine as SecondaryMachine
 from checkpointd.secondary.machine.states import PROMOTED as PROMOTED
 from checkpointd.secondary.machine.states import RESUME_RETRY_NS as RESUME_RETRY_NS

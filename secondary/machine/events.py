@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from fractions import Fraction
 
     from checkpointd.ha.fencing.base import FenceResult, HostProbe
-    from checkpointd.ha.ownership import Side
+    from checkpointd.ha.ownership import Ownership, Side
     from checkpointd.hypervisor.base import EndReason
     from checkpointd.util.problem import Problem
 
@@ -256,6 +256,45 @@ class HelloDuringExit(SecondaryEvent):
     """A HELLO has arrived, and is left for the next process to answer."""
 
 
+# ---------------------------------------------------------------- events in a cluster
+
+
+@dataclass(frozen=True, slots=True)
+class RecordLoaded(SecondaryEvent):
+    """The current ownership record, which the agent may have changed. Sent before each HELLO and at each command."""
+
+    record: Ownership
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRequested(SecondaryEvent):
+    """The agent has quorum, and would swap from the record of `term`. `forced`: an operator overrides that swap."""
+
+    term: int
+    forced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimStored(SecondaryEvent):
+    """StoreClaim has succeeded."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimFailed(SecondaryEvent):
+    term: int
+    text: str
+    now_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class BootPermitted(SecondaryEvent):
+    """The owner's start gate is about to get the reply that there is no replica of `term`."""
+
+    term: int
+
+
 # ---------------------------------------------------------------- instructions
 
 
@@ -372,6 +411,22 @@ class StoreTerm:
 
 
 @dataclass(frozen=True, slots=True)
+class StoreClaim:
+    """Sync the disks, and then store the claim of the standby of `term`. Result: ClaimStored or ClaimFailed."""
+
+    term: int
+    epoch: int
+    next_epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class StoreOverride:
+    """Store a forced record in place of the result of the claim in `term`. Result: RecordLoaded."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
 class StartGuest:
     epoch: int  # for the log
 
@@ -398,9 +453,9 @@ class LogExitDelay:
     urgent: bool  # the replica may be the only copy of the guest
 
 
-Instruction = (
-    BeginSession
-    | SendHelloAck
+# The messages to a primary.
+Reply = (
+    SendHelloAck
     | SendRefused
     | SendAck
     | SendCommitted
@@ -408,6 +463,10 @@ Instruction = (
     | SendInvalidated
     | SendEngineLostAck
     | SendShutdownRequest
+)
+Instruction = (
+    Reply
+    | BeginSession
     | Commit
     | DropReplica
     | FlushDisks
@@ -416,6 +475,8 @@ Instruction = (
     | FencePeer
     | RequireOverride
     | StoreTerm
+    | StoreClaim
+    | StoreOverride
     | StartGuest
     | ResumeFailover
     | ClearFailoverRecord

@@ -24,6 +24,7 @@ FULL_SYNC = StateConstraints(pending=True, accepting=True)
 REPLICA = StateConstraints(committed=True, pending=True, accepting=True)
 AUDITED = StateConstraints(committed=True, accepting=True)  # all acked epochs are committed; later ones are deferred
 ONLY_COPY = StateConstraints(committed=True)  # the old guest is stopped
+CLAIM_PENDING = StateConstraints(committed=None, pending=True)
 GUEST = StateConstraints(committed=None)  # the replica became the guest, possibly in an earlier process
 
 CONSTRAINTS = {
@@ -35,6 +36,11 @@ CONSTRAINTS = {
     (SecondaryState.ENGINE_LOST, FailoverStep.NONE): REPLICA,
     (SecondaryState.ENGINE_LOST, FailoverStep.PROBING): REPLICA,  # the supervisor is unreachable too
     (SecondaryState.FENCING, FailoverStep.FENCING): AUDITED,
+    (SecondaryState.PEER_LOST, FailoverStep.NONE): REPLICA,
+    (SecondaryState.CLAIMING, FailoverStep.FENCE_PENDING): CLAIM_PENDING,
+    (SecondaryState.CLAIMING, FailoverStep.FENCING): ONLY_COPY,
+    (SecondaryState.CLAIMING, FailoverStep.NONE): ONLY_COPY,  # the claim could not be stored
+    (SecondaryState.CLAIMED, FailoverStep.NONE): StateConstraints(committed=None),  # an earlier process had the replica
     (SecondaryState.PROMOTING, FailoverStep.FENCED): ONLY_COPY,
     (SecondaryState.PROMOTING, FailoverStep.TERM_STORED): ONLY_COPY,
     (SecondaryState.PROMOTING, FailoverStep.RESUMED): EMPTY,  # the guest's data is outside this process

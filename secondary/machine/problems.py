@@ -209,6 +209,54 @@ def promoted_guest_gone(term: int) -> Problem:
     )
 
 
+# ---------------------------------------------------------------- failover in a cluster
+
+_CHECK_AGENT = "If this persists, check the agent and etcd with `checkpointd status`."
+OWNER_UNREACHABLE = Problem(
+    "owner-unreachable",
+    "No heartbeat from the primary within --peer-timeout. The agent starts a failover if etcd has quorum.",
+    _CHECK_AGENT,
+)
+ENGINE_NOT_RESTARTED = Problem(
+    "engine-not-restarted",
+    "The engine was not restarted within --engine-restart-timeout. The agent starts a failover if etcd has quorum.",
+    _CHECK_AGENT,
+)
+CLAIMING = Problem("claiming", "Acknowledgements have stopped. The disks and the claim are being stored.")
+CLAIMED = Problem("claimed", "The claim is stored. The agent's swap in etcd decides the owner.", _CHECK_AGENT)
+CLAIMED_EARLIER = Problem(
+    "claimed",
+    "An earlier process stored a claim, and its memory replica is lost. The agent's swap in etcd decides the owner.",
+    _CHECK_AGENT,
+)
+PROMOTION_CANCELLED = Problem("promotion-cancelled", "The agent has cancelled the failover. The replica is dropped.")
+
+
+def claim_failed(error: str) -> Problem:
+    return Problem(
+        "claim-failed",
+        f"Cannot store the claim: {sentence(error)} There is no failover yet.",
+        "Fix the cause; the claim is retried every second.",
+    )
+
+
+def claim_won(term: int) -> Problem:
+    return Problem("claim-won", f"This host owns the guest in term {term}. The guest is being started here.")
+
+
+def term_ended(term: int) -> Problem:
+    now = f"is in term {term}" if term else "has left the cluster"
+    return Problem("term-ended", f"The guest {now}. This host has no replica of it.")
+
+
+def exit_awaits_agent(epoch: int | None) -> Problem:
+    return Problem(
+        "exit-awaits-agent",
+        f"Exit is delayed until the cluster has decided the owner: epoch {epoch} may be the only copy of the guest.",
+        f"{_CHECK_AGENT} {_DISCARD}",
+    )
+
+
 # ---------------------------------------------------------------- exit of the process
 
 EXIT_AWAITS_PRIMARY = Problem(

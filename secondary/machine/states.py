@@ -30,6 +30,9 @@ class SecondaryState(StrEnum):
     )
     ENGINE_LOST = "engine-lost"  # the primary's host is up without an engine: waiting for a new one
     FENCING = "fencing"  # the old guest is being stopped; only a failed fence leads back
+    PEER_LOST = "peer-lost"  # in a cluster: the primary is lost, and the agent has not requested a claim yet
+    CLAIMING = "claiming"  # in a cluster: acks have stopped; the replica's disks and the claim are being stored
+    CLAIMED = "claimed"  # in a cluster: the claim is stored, and the agent's swap decides
     PROMOTING = "promoting"  # the old guest is stopped: the term is stored, then the guest is started here
     ACTIVE = "active"  # the guest runs here, started by this process or an earlier one
     ENDED = "ended"  # the guest was started here and no longer runs here
@@ -50,7 +53,7 @@ class FailoverStep(Enum):
     NONE = auto()
     PROBING = auto()  # a ProbePeer is in progress
     FENCE_PENDING = auto()  # fence once every acked epoch is committed and no later term is being stored
-    FENCING = auto()  # a FencePeer or RequireOverride is in progress, even if the guest has ended meanwhile
+    FENCING = auto()  # a FencePeer, RequireOverride or StoreClaim is in progress, even if the guest has ended since
     AWAITING_OVERRIDE = auto()  # the old guest is stopped, but the replica is suspect and needs `failover --force`
     FENCED = auto()  # the old guest is stopped; the new term is not stored yet
     TERM_STORED = auto()  # the new term is on stable storage; the guest is being started
@@ -161,6 +164,7 @@ class MachineState:
         self.peer = PeerState(policy.engine_restart_ns)
         self.failover = FailoverProgress()
         self.exit = ExitProgress()
+        self.silent = False  # in a cluster: no primary may get any message
         self.storing_term = False  # the later term of a HELLO is being stored
         self.deferred: list[SecondaryEvent] = []  # events that wait for the result of a fence or of storing a term
         self.suspect: Problem | None = None  # a violated invariant, because of which the replica may be corrupt

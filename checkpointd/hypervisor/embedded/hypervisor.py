@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon import paths
 from checkpointd.ha.failover_log import lost
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainState, EndReason, LocalGuest, NoCompleteCheckpointError
 from checkpointd.hypervisor.capacity import available_memory
@@ -24,6 +25,7 @@ from checkpointd.hypervisor.embedded.domain_dir import (
 )
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
+from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
@@ -46,9 +48,8 @@ class EmbeddedRestorer:
     in advance, while epochs still arrive, so that start() is fast.
     """
 
-    def __init__(self, hypervisor: EmbeddedHypervisor, state_dir: Path | None = None) -> None:
-        """`state_dir`: see EmbeddedHypervisor.prepare()."""
-        self._state_dir = state_dir
+    def __init__(self, hypervisor: EmbeddedHypervisor, failover_log: FailoverLog) -> None:
+        self._failover_log = failover_log
         self._hypervisor = hypervisor
         self._incoming: EmbeddedIncoming | None = None
 
@@ -59,7 +60,7 @@ class EmbeddedRestorer:
         if self._incoming is not None and not self._incoming.is_waiting:
             self.discard()
         if self._incoming is None:
-            self._incoming = self._hypervisor.prepare(info, replica.fd, self._state_dir)
+            self._incoming = self._hypervisor.prepare(info, replica.fd, self._failover_log.records.state_dir)
 
     def committed(self, replica: ReplicaView) -> None:
         """Do nothing, because the guest will run on the image itself."""
@@ -72,12 +73,16 @@ class EmbeddedRestorer:
             )
         self.prepare(info, replica)
         assert self._incoming is not None
+        never_ran = self._failover_log.records.load(info.uuid).never_ran
+        self._failover_log.advance(info.uuid, FailoverPhase.FINISHED)
         try:
             started = self._incoming.start(
                 replica.context, replica.devices, bytes(replica.populated), paused=paused, term=info.promoted_term
             )
-        except BaseException:
+        except BaseException as error:
             self.discard()  # a retry starts with a new process
+            if never_ran and isinstance(error, NotStartedError):
+                self._failover_log.advance(info.uuid, FailoverPhase.FEEDING)
             raise
         self._incoming = None
         return started
@@ -298,7 +303,7 @@ class EmbeddedHypervisor:
         return False
 
     def restorer(self, failover_log: FailoverLog) -> EmbeddedRestorer:
-        return EmbeddedRestorer(self, failover_log.records.state_dir)
+        return EmbeddedRestorer(self, failover_log)
 
     def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> EmbeddedIncoming:
         """Start the process that is to run the guest `info` later, with the image `memory_fd` as its memory (pfn p at

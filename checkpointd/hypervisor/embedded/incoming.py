@@ -248,7 +248,7 @@ def main(argv: Sequence[str]) -> int:
         _check_memory(info, context, memory_fd, populated)
         host = _build(HostConfig(info, memory_fd, config["state_dir"], populated, context.step, devices), namespace)
     except CheckpointdError as error:
-        protocol.send(channel, protocol.failure(error))
+        protocol.send(channel, protocol.failure(protocol.NotStartedError(str(error))))
         return error.exit_code
     guest = boot.BootConfig(
         namespace=str(namespace),

@@ -27,8 +27,13 @@ DESCRIPTORS_MAX = 10  # per message; the reply to "attach" has this many if the 
 # Seconds to wait for a reply. A host replies within milliseconds, unless it is stopped or starved of CPU time.
 TIMEOUT = 5.0
 
+
+class NotStartedError(HypervisorError):
+    """A waiting host process has refused to start its guest, which therefore has not run."""
+
+
 # The exceptions that call() raises for the "kind" of a reply. The default is HypervisorError.
-_KINDS = {kind.__name__: kind for kind in (errors.DomainBusyError, errors.NoSuchDomainError)}
+_KINDS = {kind.__name__: kind for kind in (errors.DomainBusyError, errors.NoSuchDomainError, NotStartedError)}
 
 
 def listen(path: Path) -> socket.socket:

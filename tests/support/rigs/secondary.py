@@ -129,7 +129,7 @@ class FakeHypervisor:
         return {disk: self.disks / disk for disk in info.disks}
 
     def restorer(self, failover_log: FailoverLog) -> EmbeddedRestorer:
-        return EmbeddedRestorer(cast("EmbeddedHypervisor", self))
+        return EmbeddedRestorer(cast("EmbeddedHypervisor", self), failover_log)
 
     def prepare(self, info: DomainInfo, memory_fd: int, state_dir: Path | None = None) -> Any:
         hypervisor = self

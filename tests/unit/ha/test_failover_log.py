@@ -152,6 +152,6 @@ class StubHypervisor:
 
 def test_embedded_resume_finds_running_guest_or_reports_loss() -> None:
     """The guest's new host dies with its creator before the guest is started, and outlives it afterwards."""
-    assert EmbeddedRestorer(cast("EmbeddedHypervisor", StubHypervisor(INFO))).resume(RECORD) == INFO.domid
+    assert EmbeddedRestorer(cast("EmbeddedHypervisor", StubHypervisor(INFO)), Mock()).resume(RECORD) == INFO.domid
     with pytest.raises(HypervisorError, match=r"Epoch 8 was lost .*web is not running on either host"):
-        EmbeddedRestorer(cast("EmbeddedHypervisor", StubHypervisor())).resume(RECORD)
+        EmbeddedRestorer(cast("EmbeddedHypervisor", StubHypervisor()), Mock()).resume(RECORD)

@@ -130,7 +130,7 @@ def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> A
     if before is not None:
         records.update(UUID, lambda _: before)
     options = PrimaryOptions(domid=4, state_dir=tmp_path)
-    others = (records, nothing, nothing, nothing, nothing)
+    others = (records, records.load(UUID), nothing, nothing, nothing, nothing)
     with (
         patch.object(main, "_run_engine", side_effect=StateError("here the test ends")),
         patch("checkpointd.primary.service.PrimaryService"),

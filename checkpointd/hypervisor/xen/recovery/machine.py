@@ -72,6 +72,11 @@ class SessionStarted:
 
 
 @dataclass(frozen=True, slots=True)
+class TermEnded:
+    """The agent has adopted a later term of the cluster, so the session's secondary no longer matters."""
+
+
+@dataclass(frozen=True, slots=True)
 class CleanExit:
     """The engine has detached cleanly. `message`: its final message, if the secondary has not answered that."""
 
@@ -159,6 +164,7 @@ class Terminated:
 SupervisorEvent = (
     EngineHeartbeat | SessionStarted | CleanExit | HeartbeatMissed | PipeClosed | EngineDied | RetryTick | CleanupDone
     | CleanupFailed | LateSuspendResolved | DomainPolled | UnplugDone | PeerReply | DomainPaused | Terminated
+    | TermEnded
 )  # fmt: skip
 
 # ---------------------------------------------------------------- instructions
@@ -344,6 +350,8 @@ class SupervisorMachine:
         match event:
             case Terminated() | DomainPaused():
                 self.state = SupervisorState.DONE
+            case TermEnded():
+                self._has_peer = False
             case RetryTick(replaced):
                 self._replaced = replaced
                 return self._next_steps(now)
@@ -439,7 +447,7 @@ class SupervisorMachine:
                     return [PauseDomain(refused.text)]
                 self.state = SupervisorState.DONE
                 return [failed_over(refused.text)]  # a guest that has ended here cannot be paused
-            case DomainPaused():
+            case DomainPaused() | TermEnded():
                 self.state = SupervisorState.DONE
         return []
 

@@ -103,6 +103,8 @@ class EngineMonitor:
         ticks = max(1, round(timeout / TICK))
         self._machine = m.SupervisorMachine(engine.pid, uuid, ticks=ticks, tick=TICK, cpu_time=self._cpu_time())
         self._peers: list[SupervisorLink] = []
+        self._term = 0  # of the sessions
+        self._managed = False  # the guest belongs to a cluster, whose agent alone pauses it
         self._buffer = b""  # an incomplete line
         self._last_error = ""
         self._pending_suspend: float | None = None  # engine_state.pending_suspend() when the engine was found dead
@@ -122,6 +124,7 @@ class EngineMonitor:
                         self._await_exit()
                         self.terminating = False
                     case _:
+                        self._follow_record()
                         self._handle(m.Terminated() if self.terminating else m.RetryTick(self._is_replaced()))
                         self._receive_replies(self._machine.interval)
         finally:
@@ -187,6 +190,7 @@ class EngineMonitor:
         for line in map(json.loads, lines):
             if "peer" in line:
                 self._peers.append(self._connect(line["peer"]))
+                self._term = line["peer"]["term"]
                 while len(self._peers) > SESSIONS_KEPT:
                     self._peers.pop(0).close()
                 self._handle(m.SessionStarted())
@@ -329,6 +333,20 @@ class EngineMonitor:
 
     # ------------------------------------------------------------ the secondary
 
+    def _follow_record(self) -> None:
+        """Disconnect from the standby of a cluster's term that has ended."""
+        if not self._peers:
+            return
+        try:
+            term = OwnershipStore(paths.state_dir()).load(self._uuid).cluster_term
+        except CheckpointdError:
+            return  # the agent reports an unreadable record
+        self._managed |= term > 0
+        if self._managed and term != self._term:
+            while self._peers:
+                self._peers.pop().close()
+            self._handle(m.TermEnded())
+
     def _receive_replies(self, seconds: float) -> None:
         """Pass the secondary's replies to the state machine for `seconds`, or until it is DONE."""
         deadline = time.monotonic() + seconds
@@ -338,7 +356,8 @@ class EngineMonitor:
         while self._machine.state is not m.SupervisorState.DONE:
             for peer in self._peers:  # before the poll, because ZeroMQ's descriptors are edge-triggered
                 for message in peer.receive():
-                    self._handle(m.PeerReply(message))
+                    if not (self._managed and isinstance(message, messages.Refused)):
+                        self._handle(m.PeerReply(message))
             left = deadline - time.monotonic()
             if left <= 0:
                 return

@@ -373,7 +373,7 @@ class Built:
 
 def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
     hypervisor = Built()
-    restorer = EmbeddedRestorer(hypervisor)  # type: ignore[arg-type]  # what it uses is there
+    restorer = EmbeddedRestorer(hypervisor, Mock())  # type: ignore[arg-type]  # what it uses is there
     info = DomainInfo("", 1, "", NR_PFNS, NR_PFNS, "embedded", HostIdentity("", 0, 0))
     with pytest.raises(StateError, match="not a complete epoch"):
         restorer.start(info, replica, paused=False)

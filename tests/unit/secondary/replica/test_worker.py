@@ -211,8 +211,8 @@ def test_check_can_restore_reports_full_replica_dir(tmp_path: Path, monkeypatch:
 def test_check_can_restore_reports_missing_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """An embedded guest runs in its replica's memory, in which zero pages are not allocated."""
     able: Any = SimpleNamespace(check_can_restore=lambda _: None)
-    restorer = EmbeddedRestorer(able)
     nothing: Any = None
+    restorer = EmbeddedRestorer(able, nothing)
     memory = ReplicaWorker(
         Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
     )

@@ -1,0 +1,59 @@
+"""Stores the claim of a cluster's standby, and an operator's override of its swap (ha/cluster_record.py)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from checkpointd.ha import permits
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
+from checkpointd.util.proc import boot_id
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from checkpointd.ha.ownership import Ownership
+    from checkpointd.ha.store import OwnershipStore
+    from checkpointd.secondary.machine import events as ev
+
+
+def store_claim(
+    records: OwnershipStore, uuid: str, step: ev.StoreClaim, check: Callable[[], Problem | None]
+) -> Problem | None:
+    """Store the claim, unless `check` finds that the guest could not start. The disks must be synced. Blocks."""
+
+    def claimed(record: Ownership) -> Ownership:
+        record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
+        return record.claimed(step.term, step.epoch, boot_id())
+
+    try:
+        failpoints.point("secondary.before-claim")
+        if problem := check():
+            return problem
+        records.update(uuid, claimed)
+        failpoints.point("secondary.after-claim")
+    except CheckpointdError as error:
+        return Problem("claim-failed", str(error))
+    return None
+
+
+def store_override(records: OwnershipStore, run_dir: Path, uuid: str, term: int) -> Problem | None:
+    """Make this host the owner without etcd, unless its claim in `term` has been resolved meanwhile. Blocks."""
+
+    def forced(record: Ownership) -> Ownership:
+        stored = record.cluster
+        if stored is None or not stored.has_claim or stored.record.term != term:
+            return record
+        override = ClusterRecord(term + OVERRIDE_TERM_STEP, stored.host, None, Cause.FORCED)
+        return record.adopted(stored.host, override, None)
+
+    try:
+        permits.update(records, run_dir, uuid, forced)
+    except CheckpointdError as error:
+        return Problem("override-failed", str(error), "Then repeat `checkpointd failover GUEST --force`.")
+    return None
