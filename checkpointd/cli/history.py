@@ -1,30 +1,40 @@
-"""checkpointd history: show the state changes of the guests on this host."""
+"""checkpointd history: show the state changes of the guests of the cluster, or on this host."""
 
 from __future__ import annotations
 
 import json
+import sys
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
+from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import history
+from checkpointd.daemon.units import SECOND
 from checkpointd.util import selector
 from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
     import argparse
+    from collections.abc import Sequence
+
+    from checkpointd.daemon.history import StateChange
 
 SCHEMA = 1
 
 DESCRIPTION = f"""\
-Show the state changes of the guests that this host is or was the primary or secondary of, with their reasons, oldest
-first. Times are UTC. The last {history.KEPT} events are kept."""
+Show state changes with their reasons, oldest first. Times are UTC. Each host keeps its last {history.KEPT} events.
+
+On a member of a cluster, merge the events of all reachable hosts: changes of ownership, failovers and switchovers with
+their duration, and outages of hosts and etcd. Otherwise show the guests that this host is or was the primary or
+secondary of."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("guest", nargs="?", help="show only this guest's events, by name or UUID")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument("--all", action="store_true", help="in a cluster: show every state change of every daemon")
     arguments.add_state_dir(parser)
 
 
@@ -37,10 +47,42 @@ def run(args: argparse.Namespace) -> int:
             "as root."
         ) from error
     events = [event for event in events if args.guest is None or selector.matches(args.guest, event)]
-    if args.json:
-        shown = [{name: value for name, value in asdict(event).items() if name != "recorded"} for event in events]
-        print(json.dumps({"schema": SCHEMA, "events": shown}))
-    for event in events if not args.json else ():
-        text = f"{event.guest or event.uuid}, {event.role}: {event.before} -> {event.state}"
-        print(printable(f"{history.utc(event.time)}  {text}{': ' * bool(event.reason)}{event.reason}"))
+    if membership := Membership.load(args.state_dir):
+        _show_cluster(args, membership, events)
+    elif args.json:
+        print(json.dumps({"schema": SCHEMA, "events": [_encode(event) for event in events]}))
+    else:
+        for event in events:
+            print(printable(f"{history.utc(event.time)}  {_describe(event)}"))
     return 0
+
+
+def _show_cluster(args: argparse.Namespace, membership: Membership, local: Sequence[StateChange]) -> None:
+    from checkpointd.cluster.client import ClusterClient  # imported late, because only a member needs the etcd client
+
+    with ClusterClient(membership) as client:
+        remote = client.history([host for host in client.hosts() if host.id != membership.host], args.guest)
+    events = sorted([*remote.events, *((membership.name, each) for each in local)], key=lambda event: event[1].time)
+    if args.json:
+        shown = [{"host": host, **_encode(event)} for host, event in events]
+        print(json.dumps({"schema": SCHEMA, "events": shown, "missing_hosts": remote.missing}))
+        return
+    width = max((len(host) for host, _ in events), default=0)
+    for host, event in events if args.all else essential(events):
+        print(printable(f"{history.utc(event.time)}  {host:{width}}  {_describe(event)}"))
+    if remote.missing:
+        print(f"The events of {', '.join(remote.missing)} are missing: no agent responds there.", file=sys.stderr)
+
+
+def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, StateChange]]:
+    return list(events)
+
+
+def _encode(event: StateChange) -> dict[str, object]:
+    return {name: value for name, value in asdict(event).items() if name != "recorded"}
+
+
+def _describe(event: StateChange) -> str:
+    took = f" after {event.duration_ns / SECOND:.2f} s" if event.duration_ns else ""
+    change = f"{event.before} -> {event.state}{took}"
+    return f"{event.guest or event.uuid}, {event.role}: {change}{': ' * bool(event.reason)}{event.reason}"

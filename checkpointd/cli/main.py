@@ -23,11 +23,16 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 COMMANDS = {
+    "protect": "protect a guest with the cluster, or change its options",
+    "unprotect": "take a guest out of the cluster",
+    "start": "boot a stopped guest of the cluster",
+    "drain": "move all guests and replicas off a host of the cluster",
+    "undrain": "let a drained host be a standby again",
     "primary": "protect a guest: send its checkpoints to a secondary",
     "secondary": "keep replicas of guests, and fail over when their host is lost",
     "check": "check whether a guest can be protected and would fail over",
-    "status": "show the daemons and guests on this host",
-    "history": "show the state changes of the guests on this host",
+    "status": "show the cluster, or the daemons and guests on this host",
+    "history": "show the state changes of the guests",
     "runbook": "show what to do about a state, problem code, alert or exit code",
     "switchover": "move a running guest to its standby host, with its disks and connections",
     "failover": "start a guest from its replica on this host, without fencing",

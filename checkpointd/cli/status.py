@@ -1,4 +1,7 @@
-"""checkpointd status: show the daemons and guests on this host. checkpointd.admin.daemons defines the JSON."""
+"""checkpointd status: show the cluster, or the daemons and guests on this host.
+
+checkpointd.admin.daemons and checkpointd.cluster.summary define the JSON.
+"""
 
 from __future__ import annotations
 
@@ -6,40 +9,53 @@ import json
 import shutil
 import socket
 import sys
-import textwrap
 import time
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.admin import daemons
-from checkpointd.cli import arguments
+from checkpointd.cli import arguments, cluster_status
 from checkpointd.cli.stdio import printable
+from checkpointd.cli.tables import WIDTH, duration, table, wrapped
+from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
-from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND, format_size, parse_duration
-from checkpointd.util import codec
-from checkpointd.util.errors import ProtectionLostError
+from checkpointd.daemon.units import MINUTE, SECOND, format_size, parse_duration
+from checkpointd.util import codec, selector
+from checkpointd.util.errors import NoSuchDomainError, ProtectionLostError
 
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from checkpointd.admin.daemons import HostOverview, UnservedGuest
+    from checkpointd.cluster.client import ClusterClient
+    from checkpointd.cluster.summary import ClusterSummary
     from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, ReplicaDiskStatus
 
     Row = dict[str, str]  # cells by column head
 
-WIDTH: Final = 100  # columns
 WATCH_WIDTH: Final = 80  # columns
-MIN_NAME_WIDTH: Final = 8  # columns
 WAIT_POLL: Final = 0.2  # s
 WATCH_POLL: Final = 1.0  # s
 INACTIVE_SHOWN_FOR: Final = 3600  # s that a guest stays in the table after its protection has ended
 MIN_WAIT_SHOWN: Final = SECOND  # ns; output always waits for part of an interval
 DROPS_SHOWN_FOR: Final = 10 * MINUTE  # ns after the last dropped packet
+TIMED_OUT: Final = "Timed out: not all guests are protected. Run `checkpointd status` for the cause."
 
 DESCRIPTION = """\
-Show the daemons and guests on this host, one line per guest. Problems and unsafe options follow the table.
+On a member of a cluster, show all hosts and guests, also while etcd or this host's agent is down. With GUEST, show that
+guest in detail. The exit code is 0 only if every guest that should run is protected, and a failover is possible.
+
+  protected    the standby has a current replica; LAG is the work that a failover would lose
+  syncing      the guest is being copied to its standby
+  unprotected  the guest runs, and would not survive the loss of its host
+  switching    a failover, a switchover or a boot is in progress
+  blocked      the guest does not serve clients; DETAIL has the reason and the command
+  stopped      the guest was shut down
+
+For a pair, show the daemons and guests on this host. Problems and unsafe options follow the table.
 
   STATE    primary: connecting, syncing, protected, disconnected, invalidating, unprotected, stopping
            secondary: waiting, syncing, standby (ready to fail over), active (the guest runs here), ...
@@ -59,8 +75,6 @@ Show the daemons and guests on this host, one line per guest. Problems and unsaf
 HEADS: Final = ("GUEST", "ROLE", "STATE", "FOR", "PEER", "AGE", "EVERY", "P50", "P99", "WAITING")
 PRIMARY_HEADS: Final = ("GUEST", "STATE", "FOR", "AGE", "EVERY", "P50", "P99", "OUTPUT", "WAITING", "DISKS")
 SECONDARY_HEADS: Final = ("REPLICA", "STATE", "FOR", "AGE", "EVERY", "PEER", "DISKS", "JOURNAL")
-NAME_HEADS: Final = ("GUEST", "REPLICA", "PEER")  # columns that may be shortened
-UNITS: Final = (("d", 24 * HOUR), ("h", HOUR), ("m", MINUTE), ("s", SECOND), ("ms", MILLISECOND), ("us", MICROSECOND))
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -78,17 +92,34 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--exit-code",
         action="store_true",
-        help="exit with code 1 if no daemon is running, one is not ready, or a guest has a split brain or is "
-        "unprotected after a failover",
+        help="outside a cluster: exit with code 1 if no daemon is running, one is not ready, or a guest has a split "
+        "brain or is unprotected after a failover",
     )
     arguments.add_run_dir(parser)
     arguments.add_state_dir(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    timed_out = args.wait and not _wait_until_protected(args)
+    membership = Membership.load(args.state_dir)
+    if membership is None:
+        return _run_on_pair(args)
+    from checkpointd.cluster.client import ClusterClient  # imported late, because only a member needs the etcd client
+
+    with ClusterClient(membership) as client:
+        return _run_on_member(args, client)
+
+
+def _run_on_pair(args: argparse.Namespace) -> int:
+    def protected() -> bool:
+        return daemons.all_protected(daemons.only(args.guest, daemons.query_all(args.run_dir)))
+
+    def lines(height: int) -> list[str]:
+        host = daemons.host_overview(args.run_dir, args.state_dir, args.guest)
+        return screen(host, socket.gethostname(), time.time(), height)
+
+    timed_out = args.wait and not _wait_until(protected, args.timeout)
     if args.watch and not timed_out:
-        _watch(args)
+        _watch(lines)
         return 0
     host = daemons.host_overview(args.run_dir, args.state_dir, args.guest)
     if host.empty:
@@ -98,29 +129,114 @@ def run(args: argparse.Namespace) -> int:
     else:
         if not host.daemons:
             print(f"No daemon is running (none is registered in {args.run_dir}).", file=sys.stderr)
-        if lines := page(host, time.time()):
-            print("\n".join(lines), flush=True)
+        if shown := page(host, time.time()):
+            print("\n".join(shown), flush=True)
     if timed_out:
-        raise ProtectionLostError("Timed out: not all guests are protected. Run `checkpointd status` for the cause.")
+        raise ProtectionLostError(TIMED_OUT)
     return int(args.exit_code and not host.healthy)
 
 
-def _wait_until_protected(args: argparse.Namespace) -> bool:
-    """Return False if --timeout expires. Daemons and guests may appear during the wait."""
-    deadline = None if args.timeout is None else time.monotonic() + args.timeout / SECOND
-    while not daemons.all_protected(daemons.only(args.guest, daemons.query_all(args.run_dir))):
+def _run_on_member(args: argparse.Namespace, client: ClusterClient) -> int:
+    def query() -> MemberStatus:
+        cluster = client.survey(members=True).summary
+        return MemberStatus.of(cluster, daemons.host_overview(args.run_dir, args.state_dir, args.guest), args.guest)
+
+    def protected() -> bool:
+        last[:] = [query()]
+        return last[0].protected
+
+    last: list[MemberStatus] = []
+    timed_out = args.wait and not _wait_until(protected, args.timeout)
+    if args.watch and not timed_out:
+        _watch(lambda height: _clip(query().page(time.time()), height))
+        return 0
+    member = last[0] if last else query()
+    if args.json:
+        print(json.dumps({**codec.encode(member.host), "cluster": codec.encode(member.cluster)}), flush=True)
+    else:
+        print("\n".join(member.page(time.time())), flush=True)
+    if timed_out:
+        raise ProtectionLostError(TIMED_OUT)
+    return int(not member.protected)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberStatus:
+    """The status on a member of a cluster, which may also have guests in a pair."""
+
+    cluster: ClusterSummary
+    host: HostOverview  # all daemons on this host
+    pair: HostOverview  # the part of it that concerns no guest of the cluster
+    detailed: bool
+
+    @classmethod
+    def of(cls, cluster: ClusterSummary, host: HostOverview, guests: Sequence[str]) -> MemberStatus:
+        """Limit the cluster to `guests`, if any are given. `host` is limited already. Raises NoSuchDomainError."""
+        managed = {guest.uuid for guest in cluster.guests}
+        # A secondary reports a guest that has left the cluster as active, inactive, or not at all.
+        others = (
+            replace(
+                each,
+                domains=tuple(
+                    g for g in each.domains if g.uuid not in managed and not g.inactive and g.state != "active"
+                ),
+            )
+            for each in host.daemons
+        )
+        pair = replace(
+            host,
+            daemons=tuple(each for each in others if each.domains or (each.error and each.id not in managed)),
+            blocked_guests=tuple(guest for guest in host.blocked_guests if guest.uuid not in managed),
+            locked_guests=tuple(guest for guest in host.locked_guests if guest.uuid not in managed),
+        )
+        if guests:
+            local = {guest.uuid for guest in daemons.guests_of(host.daemons)}  # also selected by domain ID
+            named = {each.uuid for each in cluster.guests if any(selector.matches(guest, each) for guest in guests)}
+            cluster = cluster.limited_to(local | named)
+            if not cluster.guests and pair.empty:
+                raise NoSuchDomainError(f"The cluster has no guest {' or '.join(guests)}. See `checkpointd status`.")
+        return cls(cluster, host, pair, bool(guests))
+
+    @property
+    def protected(self) -> bool:
+        pair = self.pair
+        return self.cluster.protected and not pair.blocked_guests and (not pair.daemons or pair.healthy)
+
+    def page(self, now: float) -> list[str]:
+        lines = cluster_status.page(self.cluster) if not self.detailed else cluster_status.preamble(self.cluster)
+        for guest in self.cluster.guests if self.detailed else ():
+            lines += ["", *cluster_status.details(guest)]
+            roles = {"primary": (guest.primary, guest.standby), "secondary": (guest.replica, guest.host)}
+            found = {role: replace(status, peer=peer) for role, (status, peer) in roles.items() if status}
+            rows = [{"ROLE": role, **_row(status, now, MIN_WAIT_SHOWN)} for role, status in found.items()]
+            lines += ["", *table(HEADS, rows, WIDTH)] if rows else []
+            lines += [line for status in found.values() for note in _role_notes(status) for line in wrapped(note)]
+        if not self.pair.empty:
+            lines += ["", "Outside the cluster, on this host:", *page(self.pair, now)]
+        return lines
+
+
+def _clip(lines: list[str], height: int) -> list[str]:
+    if len(lines) < height:
+        return lines
+    return [*lines[: height - 2], f"{len(lines) - height + 2} more lines: see `checkpointd status`"]
+
+
+def _wait_until(protected: Callable[[], bool], timeout: int | None) -> bool:
+    """Return False if `timeout` (ns) expires. Daemons and guests may appear during the wait."""
+    deadline = None if timeout is None else time.monotonic() + timeout / SECOND
+    while not protected():
         if deadline is not None and time.monotonic() >= deadline:
             return False
         time.sleep(WAIT_POLL)
     return True
 
 
-def _watch(args: argparse.Namespace) -> None:
-    """Redraw the screen until interrupted. Without a terminal, print it once."""
+def _watch(lines: Callable[[int], list[str]]) -> None:
+    """Redraw the screen until interrupted. Without a terminal, print it once. `lines` takes the screen's height."""
 
     def text() -> str:
-        host = daemons.host_overview(args.run_dir, args.state_dir, args.guest)
-        return "\n".join(screen(host, socket.gethostname(), time.time(), shutil.get_terminal_size().lines))
+        return "\n".join(lines(shutil.get_terminal_size().lines))
 
     if not sys.stdout.isatty():
         print(text())
@@ -160,9 +276,9 @@ def page(host: HostOverview, now: float) -> list[str]:
         notes.append(f"Not shown: {hidden} whose protection ended more than an hour ago. See --json.")
     shown = " ".join(notes)
     notes += [f"{guest.name}: {guest.problem}" for guest in host.locked_guests if guest.problem.message not in shown]
-    lines = _table(HEADS, rows, WIDTH) if host.daemons or rows else []
+    lines = table(HEADS, rows, WIDTH) if host.daemons or rows else []
     for note in notes:
-        lines += textwrap.wrap(printable(note), WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+        lines += wrapped(note)
     return lines
 
 
@@ -185,11 +301,9 @@ def screen(host: HostOverview, hostname: str, now: float, height: int) -> list[s
 
     lines: list[str] = []
     for heads, rows in ((PRIMARY_HEADS, primaries), (SECONDARY_HEADS, replicas)):
-        lines += ["", *_table(heads, rows, WATCH_WIDTH)] if rows else []
+        lines += ["", *table(heads, rows, WATCH_WIDTH)] if rows else []
     lines += ["", *map(_truncate, notes)] if notes else []
-    lines = lines or ["", "No daemon on this host has a guest."]
-    if len(lines) >= height:
-        lines[height - 2 :] = [f"{len(lines) - height + 2} more lines: see `checkpointd status`"]
+    lines = _clip(lines or ["", "No daemon on this host has a guest."], height)
     total, healthy = len(primaries) + len(replicas), sum(not problem(guest) for guest in guests)
     summary = f"{healthy} of {total} guests healthy" if total else "no guests"
     return [_truncate(f"{time.strftime('%H:%M:%S UTC', time.gmtime(now))}  {summary}  {hostname}"), *lines]
@@ -203,18 +317,18 @@ def _row(guest: GuestStatus, now: float, min_wait: int = 0) -> Row:
         "GUEST": guest.name,
         "REPLICA": guest.name,
         "STATE": guest.state,
-        "FOR": _duration(max(int(now - guest.since), 0) * SECOND),
+        "FOR": duration(max(int(now - guest.since), 0) * SECOND),
         "PEER": guest.peer or "-",
-        "AGE": _duration(guest.epoch_age_ns),
-        "EVERY": _duration(guest.interval_ns),
+        "AGE": duration(guest.epoch_age_ns),
+        "EVERY": duration(guest.interval_ns),
     }
     if isinstance(guest, PrimaryStatus):
-        row["P50"], row["P99"] = _duration(guest.pause_p50_ns), _duration(guest.pause_p99_ns)
+        row["P50"], row["P99"] = duration(guest.pause_p50_ns), duration(guest.pause_p99_ns)
         row["OUTPUT"] = _size(guest.output_buffered_bytes)
         if guest.output_waiting_ns >= min_wait:
-            row["WAITING"] = _duration(guest.output_waiting_ns)
+            row["WAITING"] = duration(guest.output_waiting_ns)
         if disks := guest.disks:
-            eta = f" {_duration(disks.resync_eta_ns)}" if disks.resync_eta_ns else ""
+            eta = f" {duration(disks.resync_eta_ns)}" if disks.resync_eta_ns else ""
             done = 100 * (disks.bytes - disks.out_of_sync_bytes) // disks.bytes
             row["DISKS"] = f"{done}%{eta}" if disks.out_of_sync_bytes else "in sync"
     elif isinstance(guest, ReplicaStatus) and (replica := guest.disks):
@@ -236,15 +350,6 @@ def _resynced_percent(disks: ReplicaDiskStatus) -> int | None:
     return min(99, 100 * disks.resynced_bytes // disks.bytes)
 
 
-def _duration(nanoseconds: float | None) -> str:
-    """Format a duration with two significant digits, in at most six columns."""
-    if not nanoseconds:
-        return "-" if nanoseconds is None else "0s"
-    name, size = next(((name, size) for name, size in UNITS if nanoseconds >= size), UNITS[-1])
-    value = max(nanoseconds, 0) / size
-    return f"{value:.1f}{name}" if value < 10 and name in ("ms", "s") and value % 1 else f"{int(value)}{name}"
-
-
 def _size(nbytes: int | None) -> str:
     """Format a size in at most five columns."""
     if nbytes is None:
@@ -254,30 +359,6 @@ def _size(nbytes: int | None) -> str:
             return f"{nbytes}{unit}"
         nbytes = -(-nbytes >> 10)
     return f"{nbytes}T"
-
-
-def _table(heads: Sequence[str], rows: Sequence[Row], width: int) -> list[str]:
-    """Align the columns `heads` within `width`, shortening names and addresses if necessary."""
-    cells = [heads, *([printable(row.get(head, "-")) for head in heads] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    names = [column for column, head in enumerate(heads) if head in NAME_HEADS]
-    while sum(widths) + 2 * (len(widths) - 1) > width:
-        widest = max(names, key=lambda column: widths[column])
-        if widths[widest] <= MIN_NAME_WIDTH:
-            break
-        widths[widest] -= 1
-    return [
-        "  ".join(_shorten(cell, width).ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
-        for line in cells
-    ]
-
-
-def _shorten(text: str, width: int) -> str:
-    """Omit the middle of a long name, because names often differ at the end."""
-    if len(text) <= width:
-        return text
-    end = (width - 2) // 2
-    return f"{text[: width - 2 - end]}..{text[-end:]}"
 
 
 def _truncate(text: str) -> str:
@@ -293,6 +374,10 @@ def _notes(host: HostOverview, guest: GuestStatus) -> Iterator[str]:
             yield f"{problem} The guest is not protected.{runbook.advice(guest.state)}"
         else:
             yield f"{problem}{'' if guest.state == 'active' else runbook.advice(guest.state)}"
+    yield from _role_notes(guest)
+
+
+def _role_notes(guest: GuestStatus) -> Iterator[str]:
     if isinstance(guest, PrimaryStatus):
         yield from output_notes(guest)
         yield from _primary_disk_notes(guest.disks) if guest.disks else ()
@@ -316,7 +401,7 @@ def output_notes(guest: PrimaryStatus) -> Iterator[str]:
     if age is not None and age < DROPS_SHOWN_FOR:
         dropped = ", ".join(f"{count} on {name}" for name, count in guest.output_dropped_by_interface.items() if count)
         yield (
-            f"The output buffer ({format_size(limit)}) overflowed {_duration(age)} ago. Packets dropped so far: "
+            f"The output buffer ({format_size(limit)}) overflowed {duration(age)} ago. Packets dropped so far: "
             f"{dropped}. Shorten --interval, or increase --output-buffer."
         )
 
@@ -326,7 +411,7 @@ def _primary_disk_notes(disks: PrimaryDiskStatus) -> Iterator[str]:
         speed = ""
         if disks.resync_eta_ns and disks.resync_bytes_per_s is not None:
             limit = f" (--resync-rate {format_size(disks.resync_rate)})" if disks.resync_rate else ""
-            speed = f", {_duration(disks.resync_eta_ns)} at {disks.resync_bytes_per_s >> 20}MiB/s{limit}"
+            speed = f", {duration(disks.resync_eta_ns)} at {disks.resync_bytes_per_s >> 20}MiB/s{limit}"
         yield f"Disk resync: {-(-remaining >> 20)}MiB of {format_size(disks.bytes)} remaining{speed}."
     if scrub := disks.scrub:
         if scrub.differences:

@@ -7,7 +7,7 @@ classes is its description in the reference manual.
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -19,7 +19,7 @@ from checkpointd.util.codec import serializable
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from checkpointd.cluster.reports import HostReport, ReplicaReport
     from checkpointd.cluster.schema import ClusterState, Guest
@@ -84,11 +84,11 @@ class GuestSummary:
     name: str  # the guest's name
     uuid: str  # stable across reboots and failovers
     state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked` or `stopped`
-    detail: Problem | None = None  # why it is in that state, and what to do; null if it is protected
+    detail: Problem | None = None  # why it is in that state, and what to do; usually null if it is protected
     host: str  # the name of its owner
     standby: str | None = None  # the name of its standby
-    term: int  # increases with each change of the owner or the standby
-    cause: Cause  # of that term: `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
+    term: int = 0  # increases with each change of the owner or the standby
+    cause: Cause | None = None  # `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
     lag_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover would lose
     options: tuple[str, ...] = ()  # the flags that were given to `protect`
     primary: PrimaryStatus | None = None  # the guest on its owner
@@ -107,6 +107,15 @@ class ClusterSummary:
     hosts: tuple[HostSummary, ...] = ()  # by name
     guests: tuple[GuestSummary, ...] = ()  # by name
 
+    def limited_to(self, uuids: Container[str]) -> ClusterSummary:
+        """Return the summary with only these guests. `protected` then refers to them, and `health` still to all."""
+        guests = tuple(guest for guest in self.guests if guest.uuid in uuids)
+        return replace(self, guests=guests, protected=self.etcd.quorum and not self.frozen and _all_protected(guests))
+
+
+def _all_protected(guests: Iterable[GuestSummary]) -> bool:
+    return all(guest.state in (GuestState.PROTECTED, GuestState.STOPPED) for guest in guests)
+
 
 def summarize(
     state: ClusterState,
@@ -124,7 +133,12 @@ def summarize(
         for uuid, guest in state.guests.items()
         if guest.spec.desired is not Desired.UNMANAGED
     ]
-    guests = sorted((view.summary() for view in views), key=lambda guest: (guest.name, guest.uuid))
+    unreadable = [
+        GuestSummary(name=uuid, uuid=uuid, state=GuestState.UNPROTECTED, detail=problem, host="unknown")
+        for uuid, problem in state.frozen_guests.items()
+        if uuid not in state.guests
+    ]
+    guests = sorted([*(view.summary() for view in views), *unreadable], key=lambda guest: (guest.name, guest.uuid))
     hosts = [
         HostSummary(
             name=host.name,
@@ -139,10 +153,9 @@ def summarize(
         )
         for id_, host in sorted(state.hosts.items(), key=lambda item: item[1].name)
     ]
-    states = {guest.state for guest in guests}
     can_swap = etcd.quorum and state.frozen is None
-    protected = can_swap and states <= {GuestState.PROTECTED, GuestState.STOPPED}
-    if not can_swap or GuestState.BLOCKED in states:
+    protected = can_swap and _all_protected(guests)
+    if not can_swap or any(guest.state is GuestState.BLOCKED for guest in guests):
         health = Health.CRITICAL
     elif protected and not etcd.unhealthy and all(host.up for host in hosts):
         health = Health.HEALTHY
@@ -254,25 +267,25 @@ class _GuestView:
 
     def _not_running(self, owner: GuestReport) -> _Verdict:
         name = self._owner_name
+        if (replica := self._replica) and replica.state in _TAKING_OVER:
+            return self._pending("failing-over", f"Failing over to {self._standby_name}.")
         if owner.problem:
             return GuestState.BLOCKED, owner.problem
         if owner.replica and owner.replica.state is ReplicaState.FAILED:
             message = f"{name} could not start the guest from its replica."
             return GuestState.BLOCKED, Problem("promotion-failed", message, "See `checkpointd history`.")
-        if owner.replica and owner.replica.state in _TAKING_OVER:
+        if owner.held or (owner.replica and owner.replica.state in _TAKING_OVER):
             return GuestState.SWITCHING, Problem("resuming", f"Resuming on {name}.")
         if owner.domain is DomainState.PAUSED:
             message = f"The domain is paused on {name}."
             return GuestState.BLOCKED, Problem("guest-paused", message, "If you have paused it, unpause it there.")
-        if (replica := self._replica) and replica.state in _TAKING_OVER:
-            return self._pending("failing-over", f"Failing over to {self._standby_name}.")
         return self._pending("booting", f"Booting on {name}.")
 
     def _running(self, owner: GuestReport) -> _Verdict:
         engine, replica, standby = owner.engine, self._replica, self._standby_name
         current = engine.state if engine and engine.term == self.record.term else None
         if current is EngineState.PROTECTED and replica and replica.state is ReplicaState.STANDBY:
-            return self._replicating()
+            return self._replicating(owner)
         if current is EngineState.PROTECTED and standby and self._standby is None:
             return GuestState.UNPROTECTED, _agent_down(standby, "The guest would not fail over.")
         if current is EngineState.PEER_LOST or (engine is None and owner.output_blocked):
@@ -289,14 +302,18 @@ class _GuestView:
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
         return GuestState.SYNCING, Problem("copying", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
 
-    def _replicating(self) -> _Verdict:
+    def _replicating(self, owner: GuestReport) -> _Verdict:
         """Return the verdict for a guest whose engine and replica agree in the record's term."""
+        if frozen := self._state.frozen_guests.get(self._uuid):
+            return GuestState.UNPROTECTED, frozen
         for status in (self._primary, self._secondary):
             if status and status.not_ready:
                 return GuestState.UNPROTECTED, status.not_ready
         if self._spec.move_to == self.record.standby and self._obstacle("") is None:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
-        return GuestState.PROTECTED, None
+        return GuestState.PROTECTED, owner.problem if self._obstacle(
+            ""
+        ) is None else None  # such as a failed switchover
 
     def _pending(self, code: str, message: str) -> _Verdict:
         """Return the verdict for a guest that serves no client until a swap has succeeded."""
@@ -309,6 +326,8 @@ class _GuestView:
         if self._state.frozen:
             hint = "See `checkpointd runbook cluster-frozen`."
             return Problem("cluster-frozen", f"{situation} The cluster is frozen, so this cannot proceed.", hint)
+        if frozen := self._state.frozen_guests.get(self._uuid):
+            return Problem(frozen.code, f"{situation} {frozen.message}", frozen.hint)
         if not self._quorum:
             return Problem("no-quorum", f"{situation} This cannot proceed without etcd.", "Restore etcd's quorum.")
         return None

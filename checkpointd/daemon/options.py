@@ -313,25 +313,29 @@ def rows(cls: type[Options]) -> dict[str, Setting]:
 def add_arguments(parser: argparse.ArgumentParser, cls: type[Options]) -> None:
     """Add the flags of a role to `parser`. Values stay strings, so that load() can report all errors together."""
     table = rows(cls)
-    optional_value: dict[str, Any] = {"nargs": "?", "const": "yes"}  # the value is optional
     first = parser.add_argument_group("main options")
     others = parser.add_argument_group("other options", SOURCES.format(role=cls.role))
     for name in (*cls.first, *(name for name in table if name not in cls.first)):
-        row = table[name]
-        default = f"default {row.default}" if row.default not in ("", "no") else ""
-        notes = "; ".join(filter(None, (row.kind.bounds, default)))
-        text = (row.help + (f" ({notes})" if notes else "")).replace("%", "%%")  # argparse interprets %
-        (first if name in cls.first else others).add_argument(
-            "--" + name_of(name),
-            dest=name,
-            metavar=row.kind.metavar,
-            help=argparse.SUPPRESS if row.advanced else text,
-            **(optional_value if row.kind.toml is bool else {}),
-        )
+        add_argument(first if name in cls.first else others, name, table[name])
     if "guest" in table:
         parser.add_argument("positional_guest", nargs="?", metavar="GUEST", help="same as --guest")
     # main() leaves unknown flags to load(), which reports them with all other errors.
     parser.set_defaults(reports_unknown=True)
+
+
+def add_argument(group: argparse._ArgumentGroup, name: str, row: Setting) -> None:
+    """Add the flag of the option with this field name. Its value stays a string."""
+    optional_value: dict[str, Any] = {"nargs": "?", "const": "yes"}
+    default = f"default {row.default}" if row.default not in ("", "no") else ""
+    notes = "; ".join(filter(None, (row.kind.bounds, default)))
+    text = (row.help + (f" ({notes})" if notes else "")).replace("%", "%%")  # argparse interprets %
+    group.add_argument(
+        "--" + name_of(name),
+        dest=name,
+        metavar=row.kind.metavar,
+        help=argparse.SUPPRESS if row.advanced else text,
+        **(optional_value if row.kind.toml is bool else {}),
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ groups:
         expr: >-
           time() - min by (domain, uuid) (checkpointd_unprotected_timestamp_seconds) > 60
           unless on (uuid) checkpointd_protected_timestamp_seconds{role="primary"}
+          unless on (uuid) checkpointd_cluster_guest_state
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-unprotected"
@@ -33,6 +34,7 @@ groups:
         expr: >-
           max by (domain, uuid) (checkpointd_output_waiting_seconds
           > 5 + 2 * checkpointd_interval_seconds + checkpointd_output_max_delay_seconds)
+          unless on (uuid) checkpointd_cluster_guest_state
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#secondary-is-unreachable"
@@ -46,6 +48,7 @@ groups:
         # Reported by the exporter, because the primary has exited. The minute allows for a restart.
         expr: >-
           max by (domain, uuid) (checkpointd_output_blocked) == 1 unless on (uuid) checkpointd_state{role="primary"}
+          unless on (uuid) checkpointd_cluster_guest_state
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -75,8 +78,8 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-has-failed-over"
           summary: "{{ $labels.domain }} has failed over to {{ $labels.instance }}"
           description: >-
-            The old host was lost, and must not start the guest again. Read `checkpointd runbook active` before you
-            power it on.
+            The old host was lost. A cluster restores protection without a command. In a pair, read `checkpointd runbook
+            active` before you power that host on.
 
       - alert: CheckpointdFailoverFailed
         # A failed step is retried every second, so one sample is not enough. Also covers an interrupted failover.
@@ -133,6 +136,7 @@ groups:
           checkpointd_state{checkpointd_state="invalidated"} == 1
           and on (uuid, instance) max_over_time(checkpointd_state{checkpointd_state="standby"}[1h]) == 1
           unless on (uuid) checkpointd_state{role="primary"}
+          unless on (uuid) checkpointd_cluster_guest_state
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -230,3 +234,102 @@ groups:
           description: >-
             No other alert can fire for this host. If its guests have failed over, it was fenced: leave it off for now.
             Otherwise run `systemctl status checkpointd-exporter` there.
+
+      - alert: CheckpointdSlowFailover
+        expr: >-
+          sum by (domain, uuid, instance) (increase(checkpointd_failover_duration_seconds_sum[15m])
+          / (increase(checkpointd_failover_duration_seconds_count[15m]) > 0)) > 30
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#failover-was-slow"
+          summary: "The failover of {{ $labels.domain }} to {{ $labels.instance }} took {{ $value | humanizeDuration }}"
+          description: >-
+            Clients may have timed out. Run `checkpointd history {{ $labels.domain }}` to see which step was slow.
+
+      - alert: CheckpointdSwitchoverFailed
+        expr: sum by (domain, uuid, instance) (increase(checkpointd_switchover_failures_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#switchover-has-failed"
+          summary: "A switchover of {{ $labels.domain }} from {{ $labels.instance }} has failed"
+          description: >-
+            The guest continues on that host, and a drain of the host is incomplete. Run `checkpointd history` for the
+            cause.
+
+  # Every agent reports the whole cluster. An isolated agent reports every other host as down and their guests as blocked,
+  # so these rules combine the agents' reports.
+  - name: checkpointd-cluster
+    rules:
+      - alert: CheckpointdGuestBlocked
+        # A guest is also blocked for a moment when its standby is lost.
+        expr: >-
+          max by (domain, uuid) (checkpointd_cluster_guest_state{state="blocked"}) == 1
+          unless on (uuid) checkpointd_cluster_guest_state{state!="blocked"} == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#cluster-guest-is-blocked"
+          summary: "{{ $labels.domain }} does not serve clients"
+          description: >-
+            The cluster cannot run the guest, or cannot release its output. Run `checkpointd status {{ $labels.domain
+            }}` on any host for the cause.
+
+      - alert: CheckpointdGuestUnprotected
+        # The minute allows for a full sync.
+        expr: >-
+          max by (domain, uuid) (checkpointd_cluster_guest_state{state=~"unprotected|syncing|switching"}) == 1
+          unless on (uuid) checkpointd_cluster_guest_state{state="protected"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#cluster-guest-is-unprotected"
+          summary: "{{ $labels.domain }} has been unprotected for more than a minute"
+          description: >-
+            A host failure would lose the guest. Run `checkpointd status {{ $labels.domain }}` on any host for the
+            cause.
+
+      - alert: CheckpointdHostDown
+        # At least half of the agents cannot reach it. A drained host may be rebooting.
+        expr: >-
+          avg by (host) (checkpointd_cluster_host_up) <= 0.5
+          unless on (host) checkpointd_cluster_host_drained == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#host-is-down"
+          summary: "The agent on {{ $labels.host }} is unreachable"
+          description: >-
+            The host, its agent or its network is down. Its guests fail over if the host is lost. Run `checkpointd
+            status` on another host.
+
+      - alert: CheckpointdEtcdUnreachable
+        expr: checkpointd_cluster_etcd_reachable == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#etcd-has-no-quorum"
+          summary: "{{ $labels.instance }} cannot use etcd"
+          description: >-
+            Guests keep running, but none can fail over to this host, and the loss of a standby blocks the output of its
+            guests. Start the etcd members, or repair the network.
+
+      - alert: CheckpointdEtcdMemberDown
+        expr: max by (member) (checkpointd_cluster_etcd_member_healthy) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#etcd-has-no-quorum"
+          summary: "The etcd member {{ $labels.member }} is unhealthy"
+          description: >-
+            If a majority of the members is lost, no guest can fail over. Start or replace this member, and do not
+            reboot the hosts of the others until then.
+
+      - alert: CheckpointdClusterFrozen
+        expr: max(checkpointd_cluster_frozen) == 1
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#cluster-is-frozen"
+          summary: "The cluster is frozen"
+          description: >-
+            etcd has lost records, probably by a restore. Guests keep running, but none can fail over. Run `checkpointd
+            cluster recover`.

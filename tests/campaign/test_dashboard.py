@@ -27,7 +27,8 @@ THINK = 0.02  # s between a reply and the client's next request
 EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdExporterDown": 330}
 # Panels that are empty on a healthy system, and after the loss of the primaries.
 NOT_PROTECTED = "Unprotected for"
-EMPTY_WHEN_HEALTHY = {NOT_PROTECTED, "Output blocked"}
+OF_A_CLUSTER = {panel["title"] for panel in DASHBOARD["panels"] if "checkpointd_cluster_" in json.dumps(panel)}
+EMPTY_WHEN_HEALTHY = {NOT_PROTECTED, "Output blocked", "Failover duration", *OF_A_CLUSTER}
 EMPTY_AFTER_FAILOVER = {
     "Protected for",
     "Oldest buffered packet",
@@ -38,7 +39,7 @@ EMPTY_AFTER_FAILOVER = {
 }
 SCREENSHOT = ROOT / "docs/guide/dashboard.png"
 SCREENSHOT_AT = 240  # s after the failover
-SIZE = "1280,1290"  # px; exactly fits all panels
+SIZE = "1280,1560"  # px; exactly fits all panels
 
 
 @dataclass(frozen=True)

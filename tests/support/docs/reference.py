@@ -12,6 +12,7 @@ from prometheus_client import Metric
 from checkpointd.admin import daemons
 from checkpointd.cli import history as history_command
 from checkpointd.cli.main import exit_codes
+from checkpointd.cluster import summary
 from checkpointd.daemon import options, registry, status
 from checkpointd.daemon.config import CommonOptions, DaemonOptions, ExporterOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.history import StateChange
@@ -64,11 +65,18 @@ is unknown or does not apply.
 
 Every reason, error and alarm is a *problem* object. Scripts should test its `code`, because the
 texts may change.
+
+On a member of a cluster, the top-level object also has the field `cluster`. Its other fields
+describe only the local host.
 """
 
 STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Top-level object": (daemons.HostOverview,),
     "Problem": (Problem,),
+    "`cluster`": (summary.ClusterSummary,),
+    "`cluster.etcd`": (summary.EtcdSummary,),
+    "Entry of `cluster.hosts`": (summary.HostSummary,),
+    "Entry of `cluster.guests`": (summary.GuestSummary,),
     "Daemon": (registry.DaemonEntry, daemons.DaemonStatus),
     "Guest, in both roles": (status.GuestStatus,),
     "Guest on its primary": (status.PrimaryStatus,),

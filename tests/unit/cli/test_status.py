@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.admin import daemons
 from checkpointd.admin.daemons import DaemonStatus, HostOverview
-from checkpointd.cli import main, status
+from checkpointd.cli import main, status, tables
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
@@ -189,7 +189,7 @@ def test_long_names_are_shortened_in_the_middle(fake: FakeDaemons, run: Run) -> 
         not_ready=Problem("long", "word " * 100),
     )
     lines = run()[1].splitlines()
-    assert max(map(len, lines)) <= status.WIDTH
+    assert max(map(len, lines)) <= tables.WIDTH
     assert lines[1].startswith("cust")
     assert ":7348" in lines[1]
     assert len(lines) > 5, "the reason is wrapped, not truncated"

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.cluster.summary import GuestState
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support.rigs.prometheus import DEPLOY, program
@@ -84,6 +85,23 @@ def pauses(minutes: float, after: float) -> Samples:
     short = series(name, {**PRIMARY, "le": "0.05"}, (minutes, 0), ends)
     long = series(name, {**PRIMARY, "le": "0.1"}, (minutes, lambda now: now), ends)
     return short | long | series(name, {**PRIMARY, "le": "+Inf"}, (minutes, lambda now: now), ends)
+
+
+def guest_states(agent: str, *spans: tuple[float, str]) -> Samples:
+    """Build the state of the cluster's guest, as one agent reports it."""
+    samples: Samples = {}
+    for state in map(str, GuestState):
+        each = [(minutes, float(now == state) if now else None) for minutes, now in spans]
+        samples |= series("cluster_guest_state", {**PRIMARY, "role": "agent", "instance": agent, "state": state}, *each)
+    return samples
+
+
+def host_up(agent: str, host: str, *spans: tuple[float, Value]) -> Samples:
+    return series("cluster_host_up", {"instance": agent, "host": host}, *spans)
+
+
+def member_healthy(agent: str, *spans: tuple[float, Value]) -> Samples:
+    return series("cluster_etcd_member_healthy", {"instance": agent, "member": "https://c:2379"}, *spans)
 
 
 # The samples of each scenario, and the alerts that must be firing at given minutes. A successful failover also raises
@@ -205,6 +223,55 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     "a daemon hangs": (
         healthy(10) | series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (5, 1), (5, 0)),
         {5: set(), 7: {"DaemonUnresponsive"}},
+    ),
+    "a fast failover, then a slow one": (
+        series("failover_duration_seconds_count", SECONDARY, (2, 0), (18, 1), (20, 2))
+        | series("failover_duration_seconds_sum", SECONDARY, (2, 0), (18, 3), (20, 48)),
+        {4: set(), 21: {"SlowFailover"}, 37: set()},
+    ),
+    "cluster: one of two hosts is lost, and returns": (
+        guest_states("a", (5, "protected"), (5, ""), (5, "protected"))
+        | guest_states("b", (5, "protected"), (4, "unprotected"), (1, "syncing"), (5, "protected"))
+        | states(SECONDARY, (5, "standby"), (10, "active"))
+        | host_up("a", "a", (5, 1), (5, None), (5, 1))
+        | host_up("b", "a", (5, 1), (5, 0), (5, 1)),
+        {5.5: set(), 7: {"GuestUnprotected", "HostDown"}, 9.5: {"GuestUnprotected", "HostDown"}, 10: set()},
+    ),
+    "cluster: an isolated agent raises no alert for the others": (
+        guest_states("a", (10, "protected"))
+        | guest_states("c", (5, "protected"), (5, "blocked"))
+        | host_up("a", "a", (10, 1))
+        | host_up("b", "a", (10, 1))
+        | host_up("c", "a", (5, 1), (5, 0))
+        | member_healthy("a", (15, 1))
+        | member_healthy("c", (1, 1), (14, 0))
+        | series("cluster_etcd_reachable", {"instance": "c"}, (5, 1), (5, 0)),
+        {4: set(), 9: {"EtcdUnreachable"}},
+    ),
+    "cluster: a drained host reboots": (
+        host_up("b", "a", (5, 1), (5, 0)) | series("cluster_host_drained", {"instance": "b", "host": "a"}, (10, 1)),
+        {9: set()},
+    ),
+    "cluster: blocked output raises no alert that advises --force": (
+        guest_states("a", (5, "protected"), (5, "blocked"))
+        | states(PRIMARY, (5, "protected"), (5, "disconnected"))
+        | series("interval_seconds", PRIMARY, (10, 0.1))
+        | max_output_delay(10)
+        | series("output_waiting_seconds", PRIMARY, (5, 0.1), (5, lambda now: now - 299)),
+        {5: set(), 6: {"GuestBlocked"}, 9: {"GuestBlocked"}},
+    ),
+    "cluster: a guest is shut down": (
+        guest_states("a", (5, "protected"), (10, "stopped")) | states(SECONDARY, (5, "standby"), (10, "invalidated")),
+        {9: set()},
+    ),
+    "cluster: an etcd member fails": (member_healthy("a", (1, 1), (9, 0)), {5: set(), 7: {"EtcdMemberDown"}}),
+    "cluster: etcd is restored, and recovered": (
+        series("cluster_frozen", {"instance": "a"}, (5, 0), (5, 1), (5, 0)),
+        {4: set(), 5: {"ClusterFrozen"}, 10: set()},
+    ),
+    "a switchover fails": (
+        counter("switchover_failures_total", PRIMARY, 5, 0.5, 20),
+        {4: set(), 6: {"SwitchoverFailed"}, 22: set()},
     ),
 }
 

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from checkpointd.cli import main
+from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon import runbook
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.primary.machine import PrimaryState
@@ -21,7 +22,7 @@ from tests.support.rigs.prometheus import DEPLOY
 SECTIONS = runbook.sections()
 ALERTS = dict(re.findall(r"- alert: (\w+)\n.*?#([\w-]+)\"", (DEPLOY / "prometheus/alerts.yml").read_text(), re.DOTALL))
 FIELDS = ["Guest", "Cause", "Action", "Never"]
-STATES = [*map(str, [*PrimaryState, *SecondaryState])]
+STATES = [*map(str, [*PrimaryState, *SecondaryState, *GuestState])]
 # Reasons for routine or transient states, and alarms about faults that the daemons recover from.
 NO_ACTION = {
     *("guest-restarted", "released", "unknown-session", "fenced-after-end", "stop-requested", "later-term"),
@@ -48,6 +49,11 @@ def test_every_code_of_state_machines_and_start_gate_has_section() -> None:
     text = "".join((ROOT / role / "machine/problems.py").read_text() for role in ("primary", "secondary"))
     codes = {*re.findall(r'(?:Problem\(|_caused\(|code=)\s*"([\w-]+)"', text), *map(str, RefusalCode)}
     assert codes - covered() == NO_ACTION
+
+
+def test_every_code_of_cluster_summary_has_section() -> None:
+    text = (ROOT / "checkpointd/cluster/summary.py").read_text()
+    assert set(re.findall(r'(?:Problem|_pending)\(\s*"([\w-]+)"', text)) <= covered()
 
 
 def test_every_code_in_runbook_exists() -> None:

@@ -1,0 +1,75 @@
+"""checkpointd protect: add a guest to the cluster, or change its options."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.cli import cluster_commands
+from checkpointd.daemon import options
+from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.util.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+# The options of the primary that can differ between the guests of a cluster. The agent sets or forbids the others.
+PER_GUEST: Final = (
+    *("interval", "on_demand", "max_interval", "max_overhead", "added_latency", "max_output_delay"),
+    *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
+    *("checkpoint_buffer", "checkpoint_buffers", "output_buffer", "mapping_budget", "compression", "delta_cache"),
+    *("audit_pages", "max_precopy_iterations", "resync_rate"),
+)
+
+DESCRIPTION = """\
+Protect a running guest with the cluster. The command chooses a standby, creates the guest's volumes there, and shows
+the progress of the first copy. From then on the agents fail the guest over, boot it and protect it again by themselves.
+Run this on any host. Interrupting the command does not stop the copy.
+
+  checkpointd protect web
+  checkpointd protect db --standby gamma --interval 25ms
+
+Repeat the command to change options. The guest is then unprotected until it has been resynced."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "%(prog)s GUEST [--standby HOST] [--interval TIME] [option ...]"
+    parser.add_argument("guest", help="the guest's name or UUID, or its domain ID on this host")
+    parser.add_argument(
+        "--standby", metavar="HOST", help="the preferred standby (default: the host with the most free memory)"
+    )
+    parser.add_argument(
+        "--overwrite", action="store_true", help="with --standby: DESTROY the data in existing volumes on that host"
+    )
+    parser.add_argument("--no-wait", action="store_true", help="do not wait until the guest is protected")
+    cluster_commands.add_arguments(parser)
+    group = parser.add_argument_group(
+        "options of the guest's primary",
+        "They override [primary] in /etc/checkpointd.toml. An empty value, such as --interval=, removes the override.",
+    )
+    for name in PER_GUEST:
+        options.add_argument(group, name, options.rows(PrimaryOptions)[name])
+
+
+def run(args: argparse.Namespace) -> int:
+    if args.overwrite and not args.standby:
+        raise UsageError("--overwrite destroys data. Name the host with --standby. Nothing was changed.")
+    given = {options.name_of(name): text for name in PER_GUEST if (text := getattr(args, name)) is not None}
+    with cluster_commands.operations(args) as operations:
+        operations.protect(
+            args.guest,
+            standby=args.standby,
+            overwrite=args.overwrite,
+            options=partial(merged_options, given),
+            wait=not args.no_wait,
+        )
+    return 0
+
+
+def merged_options(given: Mapping[str, str], old: Mapping[str, str]) -> dict[str, str]:
+    """Return a guest's options after this command. Raises UsageError if a primary on this host would reject them."""
+    merged = {name: text for name, text in {**old, **given}.items() if text}
+    flags = {name.replace("-", "_"): text for name, text in merged.items()}
+    options.load(PrimaryOptions, argparse.Namespace(guest="any", **flags))
+    return merged

@@ -1,0 +1,25 @@
+"""checkpointd start: boot a stopped guest of the cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd.cli import cluster_commands
+
+if TYPE_CHECKING:
+    import argparse
+
+DESCRIPTION = """\
+Boot a guest of the cluster that was shut down or destroyed, and wait until it is protected. It boots from its disks on
+the host on which it last ran. Run this on any host."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("guest", help="the guest's name or UUID")
+    cluster_commands.add_arguments(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    with cluster_commands.operations(args) as operations:
+        operations.start(args.guest)
+    return 0

@@ -1,0 +1,26 @@
+"""checkpointd undrain: let a drained host be a standby again."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd.cli import cluster_commands
+
+if TYPE_CHECKING:
+    import argparse
+
+DESCRIPTION = """\
+Let a drained host be a standby again. Unprotected guests are copied to it. No guest moves back by itself: use
+`checkpointd switchover`. Run this on any host."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("host", help="the host's name")
+    parser.add_argument("--wait", action="store_true", help="wait until all guests are protected")
+    cluster_commands.add_arguments(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    with cluster_commands.operations(args) as operations:
+        operations.undrain(args.host, wait=args.wait)
+    return 0

@@ -1,0 +1,28 @@
+"""checkpointd unprotect: take a guest out of the cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd.cli import cluster_commands
+
+if TYPE_CHECKING:
+    import argparse
+
+DESCRIPTION = """\
+Take a guest out of the cluster. It keeps running on its host, without checkpoints. The cluster no longer boots, moves
+or protects it. Run this on any host.
+
+The replicas of its disks are kept, so a later `checkpointd protect` sends only the changes."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("guest", help="the guest's name or UUID")
+    parser.add_argument("--purge", action="store_true", help="DELETE the guest's replica volumes on all other hosts")
+    cluster_commands.add_arguments(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    with cluster_commands.operations(args) as operations:
+        operations.unprotect(args.guest, purge=args.purge)
+    return 0

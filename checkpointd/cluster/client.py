@@ -1,0 +1,213 @@
+"""A command's connection to the cluster: it reads etcd, and queries the agents of all hosts.
+
+It needs neither etcd nor the local agent. All requests of a survey are concurrent, so any number of dead hosts delay it
+by one timeout.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from checkpointd.cluster import etcd, rpc
+from checkpointd.cluster.reports import DomainState, GuestReport
+from checkpointd.cluster.schema import ClusterState, Desired
+from checkpointd.cluster.store import ClusterStore
+from checkpointd.cluster.summary import EtcdSummary, host_name, summarize
+from checkpointd.daemon import paths
+from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.status import PrimaryStatus, SecondaryStatus
+from checkpointd.util import codec, selector
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError
+from checkpointd.wire.keys import KeyStore
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+
+    from checkpointd.cluster.membership import Membership
+    from checkpointd.cluster.reports import HostReport
+    from checkpointd.cluster.schema import Host
+    from checkpointd.cluster.summary import ClusterSummary, GuestSummary
+    from checkpointd.daemon.status import GuestStatus
+    from checkpointd.ha.cluster_record import HostId
+
+TIMEOUT: Final = 2.0  # s until a host counts as down; an agent replies within milliseconds
+WAKE_TIMEOUT: Final = 0.5  # s; an agent that misses the wake-up polls etcd
+UNCHANGED: Final = "Nothing was changed."
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The cluster at one moment."""
+
+    state: ClusterState
+    reports: Mapping[HostId, HostReport]  # of the hosts that are up
+    summary: ClusterSummary
+
+    @property
+    def hosts_up(self) -> list[Host]:
+        return [host for host in self.state.hosts.values() if host.id in self.reports]
+
+    def host(self, name: str) -> Host:
+        """Return the host with this name. Raises UsageError."""
+        for host in self.state.hosts.values():
+            if host.name == name:
+                return host
+        names = ", ".join(host.name for host in self.summary.hosts)
+        raise UsageError(f"The cluster has no host {name}. {UNCHANGED} Its hosts are {names}.")
+
+    def find(self, guest: str) -> GuestSummary | None:
+        """Return the guest of the cluster with this name or UUID. Raises UsageError if there are several."""
+        return selector.select(guest, self.summary.guests)
+
+    def select(self, guest: str, *, unmanaged: bool = False) -> str:
+        """Return the UUID of a guest. `unmanaged`: also of one that has left the cluster. Raises NoSuchDomainError."""
+        if found := self.find(guest):
+            return found.uuid
+        for uuid, each in self.state.guests.items() if unmanaged else ():
+            if guest == each.spec.name or guest.lower() == uuid:
+                return uuid
+        raise NoSuchDomainError(f"The cluster has no guest {guest}. {UNCHANGED} `checkpointd status` lists the guests.")
+
+    def guest(self, uuid: str) -> GuestSummary:
+        """Return a guest that was in an earlier survey. Raises ClusterError."""
+        if found := self.find(uuid):
+            return found
+        raise ClusterError(f"Another command has taken {uuid} out of the cluster. See `checkpointd status`.")
+
+    def owner(self, uuid: str) -> Host:
+        """Return the guest's owner. Raises ClusterError if it is down."""
+        guest = self.state.guests[uuid]
+        if guest.record.owner not in self.reports:
+            name = host_name(self.state, guest.record.owner)
+            raise ClusterError(
+                f"{name}, the host of {guest.spec.name}, is unreachable. {UNCHANGED} Start it or its agent."
+            )
+        return self.state.hosts[guest.record.owner]
+
+    def report(self, host: HostId, uuid: str) -> GuestReport:
+        """Return a host's report of a guest, which is empty if the host is down."""
+        return self.reports[host].guests.get(uuid, GuestReport()) if host in self.reports else GuestReport()
+
+    def is_running(self, uuid: str) -> bool:
+        """Return whether the guest's owner has adopted its record and runs it."""
+        record = self.state.guests[uuid].record
+        report = self.report(record.owner, uuid)
+        return report.domain is DomainState.RUNNING and report.stored is not None and report.stored.is_owner
+
+    def guests_on(self, host: HostId) -> list[str]:
+        """Return the UUIDs of the guests of which a host is the owner or the standby, by name."""
+        return [
+            uuid
+            for uuid, guest in sorted(self.state.guests.items(), key=lambda item: item[1].spec.name)
+            if guest.spec.desired is not Desired.UNMANAGED and host in (guest.record.owner, guest.record.standby)
+        ]
+
+    def alternatives_to(self, host: HostId) -> list[Host]:
+        """Return the other hosts that are up and not drained."""
+        return [each for each in self.hosts_up if each.id != host and not each.drain]
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The events of several hosts."""
+
+    events: list[tuple[str, StateChange]]  # with the name of the host that has recorded each, oldest first
+    missing: list[str]  # the names of the hosts that have not replied
+
+
+class ClusterClient(Closing):
+    """`patience`: s for which etcd is retried."""
+
+    def __init__(self, membership: Membership, *, patience: float = 0.0) -> None:
+        """Raises KeyFileError, or ClusterError if the etcd client is not installed."""
+        self.host = membership.host
+        self._members = len(membership.endpoints)
+        self.factor = timeout_factor()  # multiplies every timeout
+        self._timeout = TIMEOUT * self.factor
+        keys = KeyStore(membership.state_dir / "keys").own()
+        self.store = ClusterStore(membership, patience=patience * self.factor, timeout=etcd.TIMEOUT * self.factor)
+        self.rpc = rpc.RpcClient(keys)
+
+    def close(self) -> None:
+        self.rpc.close()
+        self.store.close()
+
+    def survey(self, *, members: bool = False) -> Survey:
+        """Read etcd, or else the hosts' copies of it, and query all agents. `members`: also each etcd member."""
+        known = self.store.cached() or ClusterState()
+        with ThreadPoolExecutor() as pool:
+            health = pool.submit(self.store.health) if members else None
+            early = pool.submit(self._query, known.hosts.values(), pool)
+            try:
+                state, error = self.store.read(), ""
+            except ClusterError as failure:
+                state, error = self._merge_copies(known, early.result()[0]), str(failure)
+            reports, statuses = early.result()
+            late = self._query([host for host in state.hosts.values() if host.id not in known.hosts], pool)
+            unhealthy = tuple(member.url for member in health.result() if not member.healthy) if health else ()
+        reports = {host: report for host, report in (reports | late[0]).items() if host in state.hosts}
+        health_of_etcd = EtcdSummary(quorum=not error, members=self._members, unhealthy=unhealthy, error=error)
+        return Survey(state, reports, summarize(state, reports, health_of_etcd, statuses | late[1]))
+
+    def hosts(self) -> list[Host]:
+        """Return the hosts, without waiting for etcd if this host has a copy of it. Raises ClusterError."""
+        return list((self.store.cached() or self.store.read()).hosts.values())
+
+    def history(self, hosts: Collection[Host], guest: str | None = None) -> History:
+        """Merge the events of these hosts, by their clocks. `guest`: only those of this name or UUID."""
+        results = self.rpc.call_all(hosts, "history", timeout=self._timeout, guest=guest)
+        events, missing = [], []
+        for host in hosts:
+            try:
+                events += [
+                    (host.name, each) for each in codec.decode(list[StateChange], results[host.id], lenient=True)
+                ]
+            except codec.CodecError:  # also raised if the result is an error
+                missing.append(host.name)
+        return History(sorted(events, key=lambda event: event[1].time), sorted(missing))
+
+    def wake(self, hosts: Iterable[Host]) -> None:
+        """Have these agents read etcd now. Failures are ignored."""
+        self.rpc.call_all(hosts, "wake", timeout=WAKE_TIMEOUT * self.factor)
+
+    def _query(
+        self, hosts: Collection[Host], pool: ThreadPoolExecutor
+    ) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
+        statuses = pool.submit(self.rpc.call_all, hosts, "status", timeout=self._timeout)
+        reports = rpc.fetch_reports(self.rpc, hosts, self._timeout)
+        return reports, {host: _guest_statuses(reply) for host, reply in statuses.result().items()}
+
+    def _merge_copies(self, state: ClusterState, up: Iterable[HostId]) -> ClusterState:
+        """Add what the agents have read from etcd since this host's copy was written."""
+        hosts = [state.hosts[host] for host in up]
+        for reply in self.rpc.call_all(hosts, "cached_state", timeout=self._timeout).values():
+            with suppress(codec.CodecError):
+                copy = codec.decode(ClusterState, reply, lenient=True)
+                later = {
+                    uuid: guest
+                    for uuid, guest in copy.guests.items()
+                    if uuid not in state.guests or guest.record.term > state.guests[uuid].record.term
+                }
+                state = replace(state, hosts={**copy.hosts, **state.hosts}, guests={**state.guests, **later})
+        return state
+
+
+def timeout_factor() -> float:
+    """Return the agent's --timeout-factor on this host."""
+    return float(paths.configured("timeout-factor").get("agent", 1))
+
+
+def _guest_statuses(reply: Any) -> list[GuestStatus]:
+    """Return the guests in an agent's reply to `status`. Errors and malformed parts are skipped."""
+    guests: list[GuestStatus] = []
+    for daemon in reply.get("daemons", ()) if isinstance(reply, dict) else ():
+        with suppress(codec.CodecError):
+            guests.append(codec.decode(PrimaryStatus, daemon, lenient=True))
+            continue
+        with suppress(codec.CodecError):
+            guests += codec.decode(SecondaryStatus, daemon, lenient=True).domains
+    return guests

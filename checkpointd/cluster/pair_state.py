@@ -1,0 +1,44 @@
+"""One host's record of a guest that `checkpointd protect` is about to add to the cluster."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from checkpointd.ha.ownership import Side
+from checkpointd.util.codec import serializable
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from checkpointd.ha.ownership import Ownership
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PairState:
+    """The reply to the request `pair_state`."""
+
+    term: int = 0  # the cluster's first term must be higher
+    managed: bool = False  # this host has not completed an earlier `unprotect`
+    obstacle: Problem | None = None  # why the cluster cannot take this host for the guest's only owner
+
+
+def pair_state(record: Ownership) -> PairState:
+    """Describe the guest of `record`."""
+    return PairState(term=record.term, managed=record.cluster is not None, obstacle=_obstacle(record))
+
+
+def _obstacle(record: Ownership) -> Problem | None:
+    name = record.display_name
+    hint = (
+        "Make sure that no other host runs it or can start it. Then run "
+        f"`checkpointd standalone {shlex.quote(name)} --force` on its host."
+    )
+    if record.conflict:
+        return record.conflict
+    if record.owner is not Side.LOCAL:
+        return Problem("not-owner", f"By its ownership record, this host may not be the owner of {name}.", hint)
+    if record.secondary is Side.PEER:
+        return Problem("possible-replica", f"A former secondary may still have a replica of {name}.", hint)
+    return None

@@ -1,0 +1,388 @@
+"""The operator's commands, against a real etcd and fake agents that take one step whenever a command waits."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from checkpointd.cli import drain, main
+from checkpointd.cluster import client, operations, problems, store
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.pair_state import pair_state
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+)
+from checkpointd.cluster.rpc import RpcServer
+from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
+from checkpointd.daemon.history import StateChange
+from checkpointd.demo.etcd import EtcdCluster
+from checkpointd.ha.cluster_record import Cause, StoredRecord
+from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.util import selector
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import NoSuchDomainError
+from checkpointd.util.problem import Problem
+from checkpointd.wire.keys import KeyStore
+from tests.support.rigs import etcd as rig
+
+WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
+FACTOR = 20  # of all timeouts, for an overloaded machine
+NO_SPACE = Problem("no-space", "The volume group has 0 MiB free.", "Extend it.")
+
+
+class FakeAgent:
+    """Reports what a real agent would, once it has completed the record in etcd."""
+
+    def __init__(self, cluster: FakeCluster, name: str, directory: Path) -> None:
+        self.cluster, self.state_dir = cluster, directory / name
+        self.domains: list[DomainInfo] = []
+        self.record = Ownership(WEB.uuid)
+        self.refusal: Problem | None = None
+        self.prepared: list[bool] = []  # `overwrite` of each request
+        self.events: list[StateChange] = []
+        self.purged = False
+        keys = KeyStore(self.state_dir / "keys").own()
+        handlers: dict[str, Any] = {
+            "report": self.report,
+            "wake": lambda: None,
+            "status": lambda: {"daemons": []},
+            "history": lambda guest=None: [each for each in self.events if not guest or selector.matches(guest, each)],
+            "cached_state": lambda: cluster.state,
+            "describe_guest": self.describe_guest,
+            "prepare_standby": self.prepare_standby,
+            "pair_state": lambda uuid: pair_state(self.record),
+            "purge_volumes": self.purge_volumes,
+        }
+        self.server = RpcServer(handlers, keys, "127.0.0.1", 0, on_fatal=pytest.fail)  # type: ignore[arg-type]
+        self.host = Host(
+            name=name,
+            key=keys.public.decode(),
+            address="127.0.0.1",
+            agent_port=self.server.port,
+            control_port=2,
+            bulk_port=3,
+        )
+
+    def describe_guest(self, name: str) -> DomainInfo:
+        if found := selector.select(name, self.domains):
+            return found
+        raise NoSuchDomainError(name)
+
+    def prepare_standby(self, spec: object, owner: object, overwrite: bool) -> Problem | None:
+        self.prepared.append(overwrite)
+        return self.refusal
+
+    def purge_volumes(self, uuid: str) -> list[str]:
+        self.purged = True
+        return ["/dev/vg/web"]
+
+    def report(self) -> HostReport:
+        guests = {uuid: self._report_of(guest) for uuid, guest in self.cluster.state.guests.items()}
+        return HostReport(secondary_ready=True, guests=guests)
+
+    def _report_of(self, guest: Guest) -> GuestReport:
+        record, desired = guest.record, guest.spec.desired
+        report = GuestReport(stored=None if desired is Desired.UNMANAGED else StoredRecord(self.host.id, record))
+        if record.owner == self.host.id and desired is not Desired.STOPPED:
+            engine = EngineReport(state=EngineState.PROTECTED, term=record.term) if record.standby else None
+            return replace(report, domain=DomainState.RUNNING, engine=engine, problem=self.cluster.problem)
+        if record.standby == self.host.id:
+            return replace(report, replica=ReplicaReport(state=ReplicaState.STANDBY, term=record.term))
+        return report
+
+
+class FakeCluster:
+    """Three hosts, of which alpha runs `web`. Also the clock of a waiting command."""
+
+    def __init__(
+        self, etcd: EtcdCluster, directory: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        self.state = ClusterState()  # as the agents have last read it
+        self.problem: Problem | None = None  # while it is set, the agents give up
+        self._now, self._capsys = 0.0, capsys
+        self.agents = [FakeAgent(self, name, directory) for name in ("alpha", "beta", "gamma")]
+        self.alpha, self.beta, self.gamma = self.agents
+        self.alpha.domains.append(WEB)
+        for agent in self.agents:
+            stack.enter_context(agent.server).set_hosts(each.host for each in self.agents)
+            membership = rig.join(etcd, agent.state_dir, agent.host)
+        self.store = stack.enter_context(rig.store_of(membership))
+
+    @property
+    def web(self) -> Guest:
+        return self.store.read().guests[WEB.uuid]
+
+    def run(self, line: str) -> tuple[int, str]:
+        """Run a command on gamma. Return its exit code and its output."""
+        code = main.main([*shlex.split(line), "--state-dir", str(self.gamma.state_dir)])
+        return code, "".join(self._capsys.readouterr())
+
+    def refuses(self, line: str, code: int, text: str) -> None:
+        before = self.store.read()
+        result, output = self.run(line)
+        assert (result, text in output, "Nothing was changed" in output) == (code, True, True), output
+        assert self.store.read() == before
+
+    def monotonic(self) -> float:
+        return self._now
+
+    def sleep(self, seconds: float) -> None:
+        self._now += FACTOR * operations.PATIENCE / 2
+        assert self._now < 100 * FACTOR * operations.PATIENCE, "the command waits forever"
+        for uuid, guest in self.store.read().guests.items():
+            self._step(uuid, guest)
+        self.state = self.store.read()
+
+    def _step(self, uuid: str, guest: Guest) -> None:
+        spec, old = guest.spec, guest.record
+        usable = [host.id for host in self.store.read().hosts.values() if not host.drain]
+        others = sorted(set(usable) - {old.owner}, key=lambda host: host not in (spec.move_to, spec.preferred_standby))
+        seen = self.state.guests.get(uuid, guest)
+        if spec.move_to and (self.problem or spec.move_to == old.owner):
+            self.store.update_spec(uuid, spec, replace(spec, move_to=None))
+        elif self.problem or spec.desired is not Desired.RUNNING:
+            pass
+        elif old.standby is None:
+            if others:
+                self.store.swap(uuid, old, old.next(old.owner, spec.move_to or others[0], Cause.STANDBY))
+        elif old.standby not in usable or spec.move_to not in (None, old.standby) or seen.spec.options != spec.options:
+            self.store.swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
+        elif spec.move_to or old.owner not in usable:
+            self.store.swap(uuid, old, old.next(old.standby, None, Cause.SWITCHOVER))
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with rig.etcd_cluster(tmp_path_factory.mktemp("etcd")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(
+    etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Iterator[FakeCluster]:
+    rig.clear(etcd)
+    monkeypatch.setattr(client, "timeout_factor", lambda: FACTOR)
+    with ExitStack() as stack:
+        fake = FakeCluster(etcd, tmp_path, stack, capsys)
+        monkeypatch.setattr(operations, "time", fake)
+        yield fake
+
+
+@pytest.fixture
+def protected(cluster: FakeCluster) -> FakeCluster:
+    assert cluster.run("protect web --standby beta") == (
+        0,
+        "web runs on alpha. Standby: beta.\nweb is protected by beta.\n",
+    )
+    return cluster
+
+
+def lose_etcd(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make etcd unreachable for the commands."""
+    monkeypatch.setattr(store, "COMMAND_PATIENCE", 0.0)
+    replace(Membership.require(cluster.gamma.state_dir), endpoints=("http://127.0.0.1:1",)).save()
+
+
+# -------------------------------------------------------------------- protect
+
+
+def test_protect_with_bad_input_changes_nothing(cluster: FakeCluster) -> None:
+    cluster.refuses("protect mail", 4, "No reachable host runs a guest mail")
+    cluster.refuses("protect 1", 4, "No reachable host runs")  # a domain ID of another host
+    cluster.refuses("protect web --standby delta", 2, "Its hosts are alpha, beta, gamma")
+    cluster.refuses("protect web --standby alpha", 2, "runs on alpha itself")
+    cluster.refuses("protect web --overwrite", 2, "Name the host")
+    assert cluster.run("protect web --interval 5")[0] == cluster.run("protect web --interval auto")[0] == 2
+    cluster.beta.domains.append(WEB)
+    cluster.refuses("protect web", 2, "exists on alpha")
+    assert not cluster.store.read().guests
+    assert not any(agent.prepared for agent in cluster.agents)
+
+
+def test_protect_when_hosts_refuse_lists_reasons_or_uses_next(cluster: FakeCluster) -> None:
+    cluster.beta.refusal = cluster.gamma.refusal = NO_SPACE
+    cluster.refuses("protect web", 9, f"beta: {NO_SPACE}\n  gamma: {NO_SPACE}")
+    cluster.gamma.refusal = None
+    cluster.refuses("protect web --standby beta", 9, "beta cannot be the standby")
+    assert cluster.run("protect web")[1].endswith("web is protected by gamma.\n")
+
+
+def test_protect_without_other_host_is_refused(cluster: FakeCluster) -> None:
+    assert cluster.run("drain gamma")[0] == 0
+    cluster.beta.server.close()
+    cluster.refuses("protect web", 22, "No other host is up")
+    cluster.refuses("protect web --standby beta", 22, "beta is unreachable")
+    cluster.refuses("protect web --standby gamma", 22, "gamma is drained")
+
+
+def test_protect_after_pair_continues_terms_once_pair_is_dissolved(cluster: FakeCluster) -> None:
+    cluster.alpha.record = Ownership(WEB.uuid, term=4, secondary=Side.PEER)
+    cluster.beta.record = Ownership(WEB.uuid, term=6, owner=Side.PEER)
+    cluster.refuses("protect web", 19, "may still have a replica")
+    cluster.alpha.record = Ownership(WEB.uuid, term=4, owner=Side.PEER)
+    cluster.refuses("protect web", 19, "may not be the owner")
+    cluster.alpha.record = Ownership(WEB.uuid, term=4)
+    assert cluster.run("protect web --no-wait --standby beta --overwrite")[0] == 0
+    assert (cluster.web.record.term, cluster.web.record.cause, cluster.beta.prepared) == (7, Cause.PROTECT, [True])
+
+
+def test_protect_again_merges_options_and_waits_for_new_term(protected: FakeCluster) -> None:
+    term = protected.web.record.term
+    assert protected.run("protect web --interval auto --max-overhead 2%")[0] == 0
+    assert protected.web.record.term == term + 2
+    assert protected.run("protect web --interval 50ms --no-wait")[0] == 2  # contradicts the stored --max-overhead
+    assert protected.run("protect web --max-overhead= --added-latency 30ms --no-wait")[0] == 0
+    assert protected.web.spec.options == {"interval": "auto", "added-latency": "30ms"}
+
+
+def test_protect_when_agents_give_up_prints_their_reason(cluster: FakeCluster) -> None:
+    cluster.problem = problems.no_standby(NO_SPACE)
+    code, output = cluster.run("protect web")
+    assert (code, str(NO_SPACE) in output) == (14, True)
+
+
+def test_protect_while_copy_is_queued_waits_until_timeout(cluster: FakeCluster) -> None:
+    cluster.problem = problems.SYNC_QUEUED
+    code, output = cluster.run("protect web --timeout 10m")
+    assert (code, "Timed out after 10m" in output) == (14, True)
+
+
+# -------------------------------------------------------------------- the other commands
+
+
+def test_unprotect_keeps_volumes_until_purge_and_reuses_no_term(protected: FakeCluster) -> None:
+    assert protected.run("unprotect web")[1].startswith("web keeps running on alpha, unprotected.")
+    assert not any(agent.purged for agent in protected.agents)
+    protected.refuses("start web", 4, "no guest web")
+    assert "Removed on beta: /dev/vg/web" in protected.run("unprotect web --purge")[1]
+    assert [agent.purged for agent in protected.agents] == [False, True, True]
+    term = protected.web.record.term
+    assert protected.run("protect web --no-wait")[0] == 0
+    assert (protected.web.record.term, protected.web.spec.desired) == (term + 1, Desired.RUNNING)
+
+
+def test_start_boots_stopped_guest(protected: FakeCluster) -> None:
+    spec = protected.web.spec
+    protected.store.update_spec(WEB.uuid, spec, replace(spec, desired=Desired.STOPPED))
+    protected.sleep(0)
+    protected.refuses("switchover web", 14, "web is stopped")
+    assert protected.run("start web") == (0, "web runs on alpha.\nweb is protected by beta.\n")
+
+
+def test_switchover_moves_guest_and_waits_for_protection(protected: FakeCluster) -> None:
+    protected.refuses("switchover web --to alpha", 2, "runs on alpha itself")
+    protected.refuses("switchover web --to delta", 2, "no host delta")
+    protected.gamma.refusal = NO_SPACE
+    protected.refuses("switchover web --to gamma", 9, NO_SPACE.message)
+    protected.gamma.refusal = None
+    protected.gamma.events.append(
+        StateChange("secondary", "web", WEB.uuid, "promoting", "active", "", duration_ns=120_000_000)
+    )
+    assert protected.run("switchover web --to gamma") == (
+        0,
+        "web now runs on gamma (resumed in 0.12 s).\nweb is protected by beta.\n",
+    )
+
+
+def test_switchover_that_fails_prints_reason(protected: FakeCluster) -> None:
+    protected.problem = problems.switchover_failed(problems.NOT_TAKEN_OVER)
+    code, output = protected.run("switchover web")
+    assert (code, "Its host is alpha" in output, problems.NOT_TAKEN_OVER.message in output) == (22, True, True)
+
+
+def test_drain_moves_guests_and_replicas_until_no_host_is_left(protected: FakeCluster) -> None:
+    assert protected.run("drain alpha") == (0, "web -> beta.\nalpha is empty.\n")
+    protected.sleep(0)
+    assert "web: gamma is no longer its standby.\ngamma is empty.\nNo other standby" in protected.run("drain gamma")[1]
+    protected.refuses("drain beta", 22, "web cannot move")
+    assert protected.run("status")[0] == 1
+    assert protected.run("undrain alpha --wait")[1].endswith("All guests are protected.\n")
+    assert protected.web.record.standby == protected.alpha.host.id
+
+
+def test_drain_when_guest_cannot_move_prints_reason(protected: FakeCluster) -> None:
+    protected.problem = problems.DRAIN_BLOCKED
+    code, output = protected.run("drain alpha")
+    assert (code, f"web: {problems.DRAIN_BLOCKED}" in output) == (22, True)
+
+
+def test_drain_for_shutdown_needs_shutdown_and_keeps_operator_drain(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def drain_after(line: str) -> Drain | None:
+        assert cluster.run(line)[0] == 0
+        return cluster.store.read().hosts[cluster.gamma.host.id].drain
+
+    assert drain_after("drain --shutdown") is None
+    monkeypatch.setattr(drain, "is_shutting_down", lambda: True)
+    assert drain_after("drain --shutdown") is Drain.SHUTDOWN
+    assert drain_after("drain gamma") is Drain.OPERATOR
+    assert drain_after("drain --shutdown") is Drain.OPERATOR
+
+
+CHANGES = ("protect web --interval 1s", "unprotect web", "start web", "switchover web", "drain alpha", "undrain alpha")
+
+
+def test_commands_with_unknown_name_or_unreachable_owner_change_nothing(protected: FakeCluster) -> None:
+    for command in ("unprotect", "start", "switchover"):
+        protected.refuses(f"{command} mail", 4, "no guest mail")
+    for command in ("drain", "undrain"):
+        protected.refuses(f"{command} delta", 2, "no host delta")
+    protected.alpha.server.close()
+    protected.refuses("unprotect web", 22, "alpha, the host of web, is unreachable")
+    protected.refuses("switchover web", 14, "the agent on alpha does not respond")
+
+
+def test_commands_when_frozen_or_without_etcd_change_nothing(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    protected.store.freeze(problems.forced("web"), WEB.uuid)
+    protected.refuses("switchover web", 22, "cluster recover")
+    protected.store.freeze(problems.forced("web"))
+    for line in CHANGES:
+        protected.refuses(line, 22, "The cluster is frozen")
+    lose_etcd(protected, monkeypatch)
+    for line in CHANGES:
+        protected.refuses(line, 22, "127.0.0.1:1")
+
+
+def test_commands_outside_cluster_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(drain, "is_shutting_down", lambda: True)
+    lines = ("protect web", "unprotect web", "start web", "drain alpha", "undrain alpha", "drain --shutdown")
+    assert [main.main([*line.split(), "--state-dir", str(tmp_path)]) for line in lines] == [2, 2, 2, 2, 2, 0]
+
+
+# -------------------------------------------------------------------- status and history
+
+
+def test_status_without_etcd_and_local_agent_shows_newest_records(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code, output = protected.run("status --wait protected")
+    assert (code, output.splitlines()[2].split()) == (0, ["web", "protected", "alpha", "beta", "-"])
+    assert "Standby: beta" in protected.run("status web")[1]
+    assert protected.run("status mail")[0] == 4
+
+    lose_etcd(protected, monkeypatch)
+    protected.gamma.server.close()
+    moved = protected.web.record.next(protected.beta.host.id, None, Cause.FAILOVER)
+    protected.state = replace(protected.state, guests={WEB.uuid: replace(protected.web, record=moved)})
+    code, output = protected.run("status --json")
+    shown = json.loads(output)["cluster"]
+    assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, False])
+    assert [(guest["host"], guest["state"]) for guest in shown["guests"]] == [("beta", "unprotected")]
+    assert protected.run("status --wait protected --timeout 1ms")[0] == 14
