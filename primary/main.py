@@ -322,7 +322,9 @@ def _protect(
                 on_fatal=fatal,
                 on_rtt=metrics.heartbeat_rtt,
             ),
-            bulk=lambda control: BulkLink(context, endpoint, keys, lambda: control.peer_address),
+            bulk=lambda control: BulkLink(
+                context, endpoint, keys, lambda: control.peer_address, lambda: control.version
+            ),
             watch=ProcessFence,
             metrics=metrics,
             introduce=lambda session: domain.supervisor.set_peer(PeerEndpoint(session, record.term, endpoint, keys)),

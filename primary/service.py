@@ -265,6 +265,7 @@ class PrimaryService:
             output_buffering=machine.output.buffering,
             confirmable=machine.awaits_peer or state is PrimaryState.HANDED_OVER,
             switching=switching,
+            protocol=self._control.version,
             switchover_problem=machine.switchover_problem,
             peer_lost=machine.peer_lost,
             on_peer_loss=options.on_peer_loss,

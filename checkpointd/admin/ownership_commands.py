@@ -84,12 +84,15 @@ def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_
         )
     idle_ns = send_command(primary, "standalone", guest=status.uuid)
     period = f"for {idle_ns // SECOND} s" if idle_ns else "since this primary was started"
-    return ownership_overrides.OverrideReport(
+    report = ownership_overrides.OverrideReport(
         f"{status.name} continues here, unprotected until a secondary is reachable again",
         "that of the running guest",
         [f"no message has arrived from the secondary at {status.peer} {period}"],
         [ownership_overrides.peer_is_off(status.peer or "")],
     )
+    if status.state == "handed-over":
+        report.unverified.append(ownership_overrides.NOT_RUN_SINCE_HANDOVER)
+    return report
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import Ownership
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
+NOT_RUN_SINCE_HANDOVER = "that the other host has not run the guest since the switchover. Its writes there are lost"
+
 
 @dataclass(slots=True)
 class OverrideReport:
@@ -201,6 +203,10 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
             )
             return current.with_volumes(present).standalone(current.term + OVERRIDE_TERM_STEP, inherit=inherit)
 
+        if record.handed_over:
+            report.unverified.append(NOT_RUN_SINCE_HANDOVER)
+            if running:  # its output stays blocked until the record has changed
+                running[0].resume(running[1])
         permits.update(records, run_dir, record.uuid, overridden)
         for disk in changed:  # only now: until the record has changed, the fingerprint must keep the gate closed
             ChangeLog(records.host_dir, record.uuid, disk).remove()

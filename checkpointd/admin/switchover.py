@@ -79,10 +79,11 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None) -> st
         )
     pause = "" if last.duration_ns is None else f" (paused for {last.duration_ns / 1e6:.0f} ms)"
     name, here = shlex.quote(status.name), socket.gethostname()
+    namespace = " --namespace NAMESPACE_OF_THAT_SECONDARY" if status.hypervisor == "embedded" else ""
     return (
         f"{status.name} now runs on {peer}{pause}. It is not protected.\n"
         f"To protect it, start `checkpointd secondary` here unless it is running, and run on {peer}:\n"
-        f"  checkpointd primary {name} --secondary {here}"
+        f"  checkpointd primary {name} --secondary {here}{namespace}"
     )
 
 

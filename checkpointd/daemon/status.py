@@ -106,6 +106,7 @@ class PrimaryStatus(GuestStatus):
     peer_fence_command: str | None = None  # the program of `--peer-fence-command`
     secondary: str = ""  # `--secondary`
     secondary_volumes: Mapping[str, int] = field(default_factory=dict)  # size of each volume open on the secondary
+    protocol: int | None = None  # the protocol version of the session; null until the secondary has accepted one
     switching: bool = False  # whether a switchover is in progress
     switchover_problem: Problem | None = None  # why the last switchover has failed; null if it has not
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated

@@ -102,7 +102,7 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
         return Problem(
             RefusalCode.MIGRATION,
             f"Neither `xl migrate` nor a recording transfers the disks of {guest}, so the guest is not started.",
-            f"To move it, protect it to this host, shut it down, and run `checkpointd failover {guest} --force` here.",
+            f"To move it, protect it to this host, and run `checkpointd switchover {guest}` on its host.",
         )
     if record.owner is None:
         return Problem(

@@ -66,7 +66,7 @@ class FailoverLog:
         try:
             self.records.update(uuid, advanced)
         except StateError as error:
-            if finishing and self.records.load(uuid).cluster:
+            if finishing and _may_relinquish(self.records.load(uuid)):
                 raise
             log.error("%s: Cannot store the failover phase %s. The failover continues. %s", uuid, phase, error)
 
@@ -84,6 +84,11 @@ class FailoverLog:
                 uuid,
                 error,
             )
+
+
+def _may_relinquish(record: Ownership) -> bool:
+    """Return whether another host may continue the guest, on the evidence that its failover is not FINISHED."""
+    return record.cluster is not None or (record.failover is not None and record.failover.handover)
 
 
 def fence_summary(failover: FailoverRecord) -> str:

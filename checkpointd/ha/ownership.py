@@ -102,6 +102,7 @@ class FailoverRecord:
     domid: int | None = None  # from SEALED on: the new domain's
     paused: bool = False  # from SEALED on: the new domain stays paused (promote-paused)
     generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for relinquished()
+    handover: bool = False  # in a pair: the old guest is paused, and may get the term back while this one never_ran
 
     def is_of(self, record: Ownership) -> bool:
         """Return whether `record` holds the term of this failover. Then only this host may run the guest."""

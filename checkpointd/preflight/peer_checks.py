@@ -90,13 +90,15 @@ def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
 
 def _versions(reply: CheckReply, facts: Facts) -> CheckResult:
     name, local = "versions", facts.capacity
-    if reply.release != facts.release:
-        message = f"The secondary runs checkpointd {reply.release}, and this host {facts.release}."
-        return refused(name, "version-mismatch", message, "Install the same version on both hosts.", WireError)
+    # Different releases are allowed: the reply shows that they have a protocol version in common.
     if reply.hypervisor != facts.hypervisor:
         message = f"The secondary uses the {reply.hypervisor} backend, and this host {facts.hypervisor}."
         return refused(name, "hypervisor-mismatch", message, "Use the same --hypervisor on both hosts.")
     if facts.hypervisor != "xen" or isinstance(local, CheckpointdError | None):
+        if reply.release != facts.release:
+            return ok(
+                name, f"The secondary runs checkpointd {reply.release}, which is compatible with {facts.release}."
+            )
         return ok(name, f"Both hosts run checkpointd {reply.release}.")
     if parse_version(reply.xen) < parse_version(local.xen):
         return refused(

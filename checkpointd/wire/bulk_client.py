@@ -65,15 +65,21 @@ class BulkLink:
     """
 
     def __init__(
-        self, context: Context, endpoint: Endpoint, keys: KeyPair, address: Callable[[], str] = lambda: ""
+        self,
+        context: Context,
+        endpoint: Endpoint,
+        keys: KeyPair,
+        address: Callable[[], str] = lambda: "",
+        version: Callable[[], int | None] = lambda: None,
     ) -> None:
         """`address` returns the IP address at which the control link has reached the secondary, which avoids another
-        DNS lookup. It returns "" while that address is unknown.
+        DNS lookup. It returns "" while that address is unknown. `version` returns ControlLink.version.
         """
         self._context = context
         self._endpoint = endpoint
         self._keys = keys
         self._address = address
+        self._version = version
         self._sockets = ExitStack()  # closes the two that follow
         self._socket: Socket | None = None
         self._monitor: Socket | None = None
@@ -91,7 +97,7 @@ class BulkLink:
         """
         size = HEADER_BYTES + header.length
         confirm = self._since_request + size >= CONFIRM_EVERY or header.kind in _LAST
-        message = pack_message(replace(header, flags=FLAG) if confirm else header, payload)
+        message = pack_message(replace(header, flags=FLAG) if confirm else header, payload, self._version())
         deadline = time.monotonic() + timeout_s
         while not self._put(message, size):
             writable = zmq.POLLOUT if self._unconfirmed + size <= CREDIT else 0

@@ -72,7 +72,7 @@ class ControlLink:
         self._diagnoser = connect_errors.ConnectDiagnoser(endpoint)
         self._session = ControlSession(int(heartbeat_s * 1e9))
         self._progress = LoopProgress()
-        self._queue: deque[Hello | list[bytes]] = deque()  # for the thread to send
+        self._queue: deque[tuple[FromPrimary, Hello]] = deque()  # for the thread to send, each with its session
         self._hello: Hello | None = None  # the last one passed to hello(); the thread may not have sent it yet
         self._wake = Wake()
         self._closing = False
@@ -97,7 +97,7 @@ class ControlLink:
         """
         encode(hello, session=hello.session, term=hello.term)
         self._hello = hello
-        self._queue.append(hello)
+        self._queue.append((hello, hello))
         self._wake.set()
 
     def send(self, message: FromPrimary) -> bool:
@@ -111,10 +111,10 @@ class ControlLink:
                 f"Internal error: {type(message).__name__} before any session. Report this as a bug, with the output "
                 "of `checkpointd diagnose`."
             )
-        parts = encode(message, session=self._hello.session, term=self._hello.term)
+        encode(message, session=self._hello.session, term=self._hello.term)
         if len(self._queue) >= CONTROL.waiting:
             return False
-        self._queue.append(parts)
+        self._queue.append((message, self._hello))
         self._wake.set()
         return True
 
@@ -125,6 +125,11 @@ class ControlLink:
     @property
     def connected(self) -> bool:
         return self._session.connected
+
+    @property
+    def version(self) -> int | None:
+        """The protocol version in which the secondary has last accepted a session; None: it never has."""
+        return self._session.accepted_version
 
     @property
     def round_trip_ns(self) -> int:
@@ -261,18 +266,20 @@ class ControlLink:
     def _send_due(self, socket: Socket) -> None:
         while (message := self._session.due(now := self._clock(), self._progress)) is not None:
             session, term = self._session.session_and_term
-            if _sent(socket, encode(message, session=session, term=term)):
+            if _sent(socket, encode(message, session=session, term=term, version=self._session.version)):
                 self._session.sent(message, now)
             else:
                 self._session.blocked(message, now)
 
     def _send_queue(self, socket: Socket) -> None:
         while self._queue:
-            item = self._queue[0]
-            if isinstance(item, Hello):
-                self._session.open(item, self._clock())
+            message, hello = self._queue[0]
+            if message is hello:
+                self._session.open(hello, self._clock())
                 self._send_due(socket)
-            elif not self._session.connected or not _sent(socket, item):
+            elif not self._session.connected or not _sent(
+                socket, encode(message, session=hello.session, term=hello.term, version=self._session.version)
+            ):
                 return
             self._queue.popleft()
 

@@ -6,19 +6,18 @@ Pure. The only exception is FrameError, whatever the input, and it names the fie
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 from checkpointd.util.errors import WireError
+from checkpointd.wire import versions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 BytesLike: TypeAlias = bytes | bytearray | memoryview
 
-MAGIC: Final = 0x314B4843  # "CHK1" as bytes
-VERSION: Final = 16
 HEADER_BYTES: Final = 64
 FLAG: Final = 1  # the only flag; section 3 of the specification defines its meaning for each kind
 NO_DIGEST: Final = bytes(16)
@@ -40,12 +39,12 @@ REGIONS_MAX: Final = 64  # in one REGIONS_REQUEST; reading this many takes a sec
 
 
 class FrameError(WireError):
-    """The peer sent a malformed message, which ends its session. Both daemons must have the same version."""
+    """The peer sent a malformed message, which ends its session."""
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(
-            f"Malformed message: {field} {problem}. Check that both hosts run the same release; if they do, report "
-            "this as a bug."
+            f"Malformed message: {field} {problem}. Check that both hosts run the same or adjacent releases; if they "
+            "do, report this as a bug."
         )
         self.field = field
         self.problem = problem
@@ -126,6 +125,7 @@ class Header:
     flags: int = 0
     length: int = 0  # bytes of payload
     digest: bytes = NO_DIGEST  # of the payload, 16 bytes
+    version: int = field(default=0, compare=False)  # in which it was received; 0: it was not. pack() ignores this
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,12 +197,14 @@ _SHAPES: Final = {
 }
 
 
-def pack(header: Header) -> bytes:
-    """Encode the header. Raises FrameError if unpack() would reject it."""
+def pack(header: Header, version: int | None = None) -> bytes:
+    """Encode the header in a protocol `version`; None: the newest. Raises FrameError if unpack() would reject it."""
+    version = version or versions.SUPPORTED.newest
+    _check_version(header.kind, version)
     _check(header)
     return _HEADER.pack(
-        MAGIC,
-        VERSION,
+        versions.MAGIC,
+        version,
         header.kind,
         header.flags,
         header.part,
@@ -221,23 +223,29 @@ def unpack(data: BytesLike) -> Header:
     if size != HEADER_BYTES:
         raise FrameError("header", f"has {size} bytes, not {HEADER_BYTES}")
     magic, version, kind, flags, part, session, term, epoch, sequence, length, digest = _HEADER.unpack(data)
-    if magic != MAGIC:
-        raise FrameError("magic", f"is {magic:#010x}, not {MAGIC:#010x}: this is not checkpointd's protocol")
-    if version != VERSION:
-        raise FrameError("version", f"is {version}, but this host uses {VERSION}")
+    if magic != versions.MAGIC:
+        raise FrameError("magic", f"is {magic:#010x}, not {versions.MAGIC:#010x}: this is not checkpointd's protocol")
     try:
         kind = Kind(kind)
     except ValueError:
         raise FrameError("kind", f"{kind:#x} is unknown") from None
-    header = Header(kind, session, term, epoch, part, sequence, flags, length, digest)
+    _check_version(kind, version)
+    header = Header(kind, session, term, epoch, part, sequence, flags, length, digest, version)
     _check(header)
     return header
+
+
+def _check_version(kind: Kind, version: int) -> None:
+    if not versions.SUPPORTED.includes(version):
+        raise FrameError("version", f"is {version}, but this host supports {versions.SUPPORTED}")
+    if not versions.has_kind(kind.name, version):
+        raise FrameError("kind", f"{kind.name} does not exist in version {version}")
 
 
 def _check(header: Header) -> None:
     shape = _SHAPES[header.kind]
     name = header.kind.name
-    for field, value, limit in (
+    for member, value, limit in (
         ("flags", header.flags, FLAG),
         ("part", header.part, U32_MAX),
         ("session", header.session, U64_MAX),
@@ -246,9 +254,9 @@ def _check(header: Header) -> None:
         ("sequence", header.sequence, U32_MAX),
     ):
         if not 0 <= value <= limit:
-            raise FrameError(field, f"is {value}, not in 0..{limit}")
-        if value and field not in shape.uses and field not in ("session", "term"):
-            raise FrameError(field, f"is {value}, but must be 0 in {name}")
+            raise FrameError(member, f"is {value}, not in 0..{limit}")
+        if value and member not in shape.uses and member not in ("session", "term"):
+            raise FrameError(member, f"is {value}, but must be 0 in {name}")
     if header.session == 0:
         raise FrameError("session", "is 0")
     if not shape.low <= header.length <= shape.high:
@@ -261,14 +269,14 @@ def _check(header: Header) -> None:
         raise FrameError("digest", f"is not 0, but {name} has none")
 
 
-def pack_message(header: Header, payload: BytesLike) -> list[BytesLike]:
-    """Return the ZeroMQ parts of a message: the header, and the payload if there is one. Raises FrameError if the
-    header is invalid or does not match the payload.
+def pack_message(header: Header, payload: BytesLike, version: int | None = None) -> list[BytesLike]:
+    """Return the ZeroMQ parts of a message: the header, and the payload if there is one. `version`: see pack(). Raises
+    FrameError if the header is invalid or does not match the payload.
     """
     size = memoryview(payload).nbytes
     if size != header.length:
         raise FrameError("length", f"is {header.length}, but the payload has {size} bytes")
-    return [pack(header), payload] if size else [pack(header)]
+    return [pack(header, version), payload] if size else [pack(header, version)]
 
 
 def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header, memoryview]:

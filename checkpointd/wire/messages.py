@@ -41,6 +41,7 @@ from checkpointd.util.domain_info import (
     Uuid,
 )
 from checkpointd.util.problem import Problem
+from checkpointd.wire import versions
 from checkpointd.wire.frames import (
     FLAG,
     REGIONS_MAX,
@@ -556,10 +557,11 @@ _REGIONS_REQUEST: Final = struct.Struct("<QIIQ")
 _NUMBER: Final = struct.Struct("<Q")
 
 
-def encode(message: Message, *, session: int, term: int) -> list[bytes]:
-    """Encode a message as ZeroMQ parts. Raises FrameError if a field is out of bounds, or if the message names another
-    session or term.
+def encode(message: Message, *, session: int, term: int, version: int | None = None) -> list[bytes]:
+    """Encode a message as ZeroMQ parts, in a protocol `version`; None: the newest. Raises FrameError if a field is out
+    of bounds, if the message names another session or term, or if that version has no such message.
     """
+    version = version or versions.SUPPORTED.newest
     kind = _KINDS[type(message)]
     in_header = {name: getattr(message, name) for name in _HEADER_FIELDS[kind]}
     if (in_header.pop("session", session), in_header.pop("term", term)) != (session, term):
@@ -569,15 +571,15 @@ def encode(message: Message, *, session: int, term: int) -> list[bytes]:
     elif isinstance(message, HeartbeatAck) and message.committed_epoch is not None:
         in_header |= {"epoch": message.committed_epoch, "flags": FLAG}
     try:
-        payload = _encode_payload(kind, message)
+        payload = _encode_payload(kind, message, version)
     except struct.error as error:
         raise FrameError("payload", f"has a number out of bounds: {error}") from None
-    header = Header(kind, session, term, length=len(payload), **in_header)
+    header = Header(kind, session, term, length=len(payload), version=version, **in_header)
     decode_payload(header, payload)
-    return [pack(header), payload] if payload else [pack(header)]
+    return [pack(header, version), payload] if payload else [pack(header, version)]
 
 
-def _encode_payload(kind: Kind, message: Message) -> bytes:
+def _encode_payload(kind: Kind, message: Message, version: int) -> bytes:
     match message:
         case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us):
             return _HEARTBEAT.pack(count, sent_ns, progress, phase, round_trip_us)
@@ -592,6 +594,7 @@ def _encode_payload(kind: Kind, message: Message) -> bytes:
             return _NUMBER.pack(number) + digests
     in_header = (*_HEADER_FIELDS[kind], _FLAG_FIELDS.get(kind))
     document = {name: value for name, value in codec.encode(message).items() if name not in in_header}
+    versions.downgrade(document, kind.name, version)
     return codec.dumps(document) if document else b""
 
 
@@ -647,5 +650,6 @@ def _decode_json(header: Header, payload: BytesLike) -> Message:
         raise CodecError("is not an object")
     if repeated := document.keys() & in_header.keys():
         raise CodecError("is unknown", min(repeated))
+    versions.upgrade(document, header.kind.name, header.version)
     message: Message = codec.decode(_CLASSES[header.kind], document | in_header)
     return message

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import zmq
 
 from checkpointd.util.errors import WireError
-from checkpointd.wire import connect_errors
+from checkpointd.wire import connect_errors, versions
 from checkpointd.wire.frames import Channel, FrameError, unpack_message
 from checkpointd.wire.messages import decode_payload, encode
 from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, monitored_dealer, next_event
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.messages import FromPrimary
+    from checkpointd.wire.messages import FromPrimary, Message
     from checkpointd.wire.sockets import Context, Endpoint, Socket
 
 Reply = TypeVar("Reply")
@@ -40,12 +40,35 @@ class RequestConnection:
         self.handshake = handshake  # duration in s
         self._socket = socket
         self._endpoint = endpoint
+        self._version = versions.SUPPORTED.newest
 
     def request(self, message: FromPrimary, reply: type[Reply], timeout: float) -> Reply:
-        """Send `message`, and return the reply of this type. Raises WireError if none arrives within `timeout` s."""
+        """Send `message`, and return the reply of this type. Raises WireError if none arrives within `timeout` s, or
+        if the secondary has no protocol version in common with this host.
+        """
         session = 1 + secrets.randbelow((1 << 64) - 1)
-        self._socket.send_multipart(encode(message, session=session, term=0))
-        return _reply(self._socket, session, reply, self._endpoint, timeout)
+        left = _countdown(timeout)
+        self._socket.send_multipart(encode(message, session=session, term=0, version=self._version))
+        while self._socket.poll(round(left() * 1000)):
+            parts = self._socket.recv_multipart()
+            if (version := versions.negotiate(parts)) is None:
+                if isinstance(received := self._decode(parts, session), reply):
+                    return received
+            elif version != self._version:
+                self._version = version
+                self._socket.send_multipart(encode(message, session=session, term=0, version=version))
+        raise WireError(
+            f"{self._endpoint} accepted this host's key but did not reply within {timeout:g} s. Check whether the "
+            "secondary is hung."
+        )
+
+    def _decode(self, parts: list[bytes], session: int) -> Message | None:
+        """Return a received message, or None if it replies to another request. Raises WireError."""
+        try:
+            header, payload = unpack_message(parts, Channel.CONTROL_TO_PRIMARY)
+            return decode_payload(header, payload) if header.session == session else None
+        except FrameError as error:
+            raise WireError(f"Cannot decode the reply from {self._endpoint}. {error}") from error
 
 
 @contextmanager
@@ -72,24 +95,6 @@ def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
         if event in _FINAL:
             break  # libzmq may retry, but the result would be the same
     raise WireError(str(problem))
-
-
-def _reply(socket: Socket, session: int, kind: type[Reply], endpoint: Endpoint, timeout: float) -> Reply:
-    left = _countdown(timeout)
-    while socket.poll(round(left() * 1000)):
-        try:
-            header, payload = unpack_message(socket.recv_multipart(), Channel.CONTROL_TO_PRIMARY)
-            if header.session != session:
-                continue
-            message = decode_payload(header, payload)
-        except FrameError as error:
-            raise WireError(f"Cannot decode the reply from {endpoint}. {error}") from error
-        if isinstance(message, kind):
-            return message
-    raise WireError(
-        f"{endpoint} accepted this host's key but did not reply within {timeout:g} s. Check whether the secondary is "
-        "hung or runs another release."
-    )
 
 
 def _countdown(timeout: float) -> Callable[[], float]:

@@ -7,15 +7,16 @@ import math
 import time
 from collections import Counter, deque
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 import zmq
 
 from checkpointd.util.wake import Wake
+from checkpointd.wire import versions
 from checkpointd.wire.frames import Channel, FrameError, Header, Kind, pack_message, unpack_message
-from checkpointd.wire.messages import Refused, decode_payload, encode
+from checkpointd.wire.messages import decode_payload, encode
 from checkpointd.wire.sockets import BULK, CONTROL, bound_port, router
 from checkpointd.wire.zap import Authenticator
 
@@ -45,6 +46,7 @@ class Peer:
     key: bytes  # the peer's authenticated public key, 40 characters of Z85
     route: bytes  # identifies the connection to its ROUTER socket
     address: str = ""  # the peer's IP address, as TCP reports it
+    version: int | None = field(default=None, compare=False)  # of its message, and so of the replies to that
 
     def __str__(self) -> str:
         return f"peer {self.key.decode('ascii')} ({self.route.hex()})"
@@ -137,11 +139,11 @@ class ReplicationServer:
         """Send a control message to a peer that `on_control` was called with. Raises FrameError if a field is out of
         bounds.
         """
-        return _send(self._control, [peer.route, *encode(message, session=session, term=term)])
+        return _send(self._control, [peer.route, *encode(message, session=session, term=term, version=peer.version)])
 
     def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> SendResult:
         """Send a bulk frame to a peer that `on_bulk` was called with. Raises FrameError if the frame is invalid."""
-        return _send(self._bulk, [peer.route, *pack_message(header, payload)])
+        return _send(self._bulk, [peer.route, *pack_message(header, payload, peer.version)])
 
     @property
     def denied(self) -> int:
@@ -184,6 +186,10 @@ class ReplicationServer:
             except zmq.Again:
                 return
             peer = _peer(route, parts)
+            unsupported = peer.version is not None and not versions.SUPPORTED.includes(peer.version)
+            if unsupported and channel is Channel.CONTROL_TO_SECONDARY:
+                self._offer_versions(peer)
+                continue
             try:
                 header, payload = unpack_message([part.buffer for part in parts], channel)
                 if channel is Channel.CONTROL_TO_SECONDARY:
@@ -192,13 +198,19 @@ class ReplicationServer:
                     self._confirm(peer, header)
                     self._on_bulk(peer, header, payload)
             except FrameError as error:
-                if (
-                    self._report_malformed(peer, error)
-                    and error.field == "version"
-                    and channel is Channel.CONTROL_TO_SECONDARY
-                ):
-                    # A primary of another version cannot decode this reply, but then logs both versions too.
-                    self.send(peer, Refused(1, 0, "version", str(error)), session=1, term=0)
+                self._report_malformed(peer, error)
+
+    def _offer_versions(self, peer: Peer) -> None:
+        """Reply to a message of an unsupported version. A later release falls back; an earlier one cannot."""
+        _send(self._control, [peer.route, versions.notice()])
+        if (peer.version or 0) < versions.SUPPORTED.oldest and self._is_first_report(peer):
+            log.warning(
+                "Rejected %s at %s: it uses protocol %s, and this host supports %s. Upgrade checkpointd on that host.",
+                peer,
+                peer.address,
+                peer.version,
+                versions.SUPPORTED,
+            )
 
     def _confirm(self, peer: Peer, header: Header) -> None:
         """Send BULK_ACK if the frame requests it. This only returns credit, and does not mean that the frame is
@@ -214,13 +226,16 @@ class ReplicationServer:
         else:
             self._unsent.pop(peer.route, None)
 
-    def _report_malformed(self, peer: Peer, error: FrameError) -> bool:
-        """Count a malformed message, and call `on_error`. Log it and return True if it is the connection's first."""
+    def _report_malformed(self, peer: Peer, error: FrameError) -> None:
+        """Count a malformed message, and call `on_error`. Log it if it is the connection's first."""
         self.bad_frames[peer.key] += 1
-        if first := self._logged_routes.get(peer.key) != peer.route:
-            self._logged_routes[peer.key] = peer.route
+        if self._is_first_report(peer):
             log.warning("Closed the session of %s. %s", peer, error)
         self._on_error(peer, error)
+
+    def _is_first_report(self, peer: Peer) -> bool:
+        first = self._logged_routes.get(peer.key) != peer.route
+        self._logged_routes[peer.key] = peer.route
         return first
 
     def _failed(self, error: BaseException) -> None:
@@ -234,7 +249,7 @@ def _peer(route: zmq.Frame, parts: list[zmq.Frame]) -> Peer:
     the handshake.
     """
     user, address = parts[0].get("User-Id"), parts[0].get("Peer-Address")
-    return Peer(str(user).encode("ascii"), route.bytes, str(address))
+    return Peer(str(user).encode("ascii"), route.bytes, str(address), versions.version_of(parts[0].buffer))
 
 
 def _send(socket: Socket, parts: list[BytesLike]) -> SendResult:

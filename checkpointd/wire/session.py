@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.wire import versions
 from checkpointd.wire.frames import U32_MAX, Channel, Kind, unpack_message
 from checkpointd.wire.messages import Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused, decode_payload
 
@@ -55,6 +56,8 @@ class ControlSession:
         self._min_timeout_ns = self._timeout_ns = max(REPLY_TIMEOUT_NS, 3 * heartbeat_ns)
         self._received_at = 0  # time of the last message, connection or new session
         self._count = 0  # heartbeats of this session
+        self.version = versions.SUPPORTED.newest  # for the messages on this connection
+        self.accepted_version: int | None = None  # of the last HELLO_ACK
         self._connected = False  # the handshake is complete, and the connection was not lost or abandoned
         self._accepted = False  # HELLO has `resume` set from now on
         self._refused = False  # nothing is sent until the next session
@@ -90,6 +93,7 @@ class ControlSession:
     def connect(self, now: int) -> None:
         """Record a new connection. Messages on an earlier one may be lost, so HELLO is due again."""
         self._connected = True
+        self.version = versions.SUPPORTED.newest  # the secondary may have been upgraded
         self._replies = 0
         self._received_at = now
         if self._hello is not None and not self._refused:
@@ -148,14 +152,23 @@ class ControlSession:
         return max(0, due - now)
 
     def received(self, parts: Sequence[BytesLike], now: int) -> Message | None:
-        """Decode a received message, and update the timers. Returns None if it belongs to another session or term.
-        Raises FrameError.
+        """Decode a received message, and update the timers. Returns None if it belongs to another session or term,
+        or only negotiates the version. A secondary without a common version counts as refusing. Raises FrameError.
         """
         # Allow twice this message's delay, because the next one may be slower. Shrink the timeout by elapsed time and
         # not per message, because a host that has stalled sends many replies in a burst.
         took = now - self._received_at
         self._set_timeout(max(2 * took, self._timeout_ns - took // TIMEOUT_DECAY))
         self._received_at = now
+        try:
+            if version := versions.negotiate(parts):
+                if version != self.version and not self._refused:
+                    self._hello_at = self._heartbeat_at = now  # all that was sent so far has been dropped
+                self.version = version
+                return None
+        except versions.IncompatibleVersionError as error:
+            self._refused, self._hello_at = True, None
+            return Refused(*self.session_and_term, "version", str(error))
         header, payload = unpack_message(parts, Channel.CONTROL_TO_PRIMARY)
         hello = self._hello
         if (
@@ -168,7 +181,7 @@ class ControlSession:
         message = decode_payload(header, payload)
         match message:
             case HelloAck():
-                self._accepted, self._hello_at = True, None
+                self._accepted, self._hello_at, self.accepted_version = True, None, header.version
             case Refused():
                 self._refused, self._hello_at = True, None
             case HeartbeatAck():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from checkpointd.wire import versions
 from checkpointd.wire.frames import Channel, FrameError, Kind, unpack_message
 from checkpointd.wire.messages import decode_payload, encode
 from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, dealer
@@ -53,6 +54,8 @@ class SupervisorLink:
         # When the first message after the last answer was sent; None: no message waits for an answer.
         self._unanswered: float | None = None
         self._timeout = RECONNECT_AFTER  # s without a reply until the next reconnect
+        self._version = versions.SUPPORTED.newest
+        self._last: FromPrimary | None = None  # the last message, which is repeated if the version changes
 
     def _connect(self) -> Socket:
         return dealer(self._context, self._endpoint, self._keys)
@@ -71,8 +74,9 @@ class SupervisorLink:
             self._socket = self._connect()
             self._unanswered = now
         session, term = self._session_and_term
+        self._last = message
         try:
-            self._socket.send_multipart(encode(message, session=session, term=term), zmq.NOBLOCK)
+            self._socket.send_multipart(encode(message, session=session, term=term, version=self._version), zmq.NOBLOCK)
         except zmq.Again:
             return False
         return True
@@ -92,14 +96,19 @@ class SupervisorLink:
             self._unanswered, self._timeout = None, RECONNECT_AFTER
             session, term = self._session_and_term
             try:
+                if version := versions.negotiate(parts):
+                    changed, self._version = version != self._version, version
+                    if changed and self._last is not None:
+                        self.send(self._last)
+                    continue
                 header, payload = unpack_message(parts, Channel.CONTROL_TO_PRIMARY)
                 ours = header.session == session and (
                     header.term > term if header.kind is Kind.REFUSED else header.term == term
                 )
                 if ours:
                     found.append(decode_payload(header, payload))
-            except FrameError:
-                continue  # the authenticated peer sent garbage, which carries no information
+            except (FrameError, versions.IncompatibleVersionError):
+                continue  # neither shows whether the secondary has failed over
 
     def fileno(self) -> int:
         """Return a descriptor for poll(2) that becomes readable when receive() may return a message.

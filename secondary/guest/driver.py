@@ -516,6 +516,8 @@ class GuestDriver:
                 self._replica_jobs.submit(
                     partial(self._worker.resume, paused=self._context.promote_paused), self.handle
                 )
+            case ev.Relinquish(term, epoch):
+                self._replica_jobs.submit(partial(self._worker.relinquish, term, epoch), self.handle)
             case ev.ClearFailoverRecord():
                 self._fencer_jobs.submit(self._fencer.clear_record, ignore_result)
             case ev.Alarm(problem, with_trace):

@@ -185,8 +185,20 @@ class Fencer:
             record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
             if step.handover is not None:
                 phase, proof = FailoverPhase.FEEDING, "its primary has handed it over"
-                failover = FailoverRecord(
-                    self._uuid, self._name, self._address, step.term, step.handover, phase, boot_id(), proof
+                failover = (
+                    record.failover
+                    if record.never_ran
+                    else FailoverRecord(
+                        self._uuid,
+                        self._name,
+                        self._address,
+                        step.term,
+                        step.handover,
+                        phase,
+                        boot_id(),
+                        proof,
+                        handover=True,
+                    )
                 )
                 record = replace(record, failover=failover)
             # A primary's term does not change ownership. That waits until its session may overwrite the volumes.

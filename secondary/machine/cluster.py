@@ -166,6 +166,9 @@ class ClusterMachine(SecondaryMachine):
         else:
             self._claim()
 
+    def _relinquish(self, event: ev.HandoverReceived) -> None:
+        """Do nothing: the agent returns the guest, by a swap."""
+
     def _claim(self) -> None:
         """Stop acknowledging for the rest of this term, and store the claim. The replica has an acked epoch."""
         if not self.silent:

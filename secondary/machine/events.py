@@ -229,6 +229,14 @@ class StartFailed(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class RelinquishDone(SecondaryEvent):
+    """The result of Relinquish."""
+
+    relinquished: bool  # False: the guest may have run here, or the record could not be changed
+    now_ns: int
+
+
+@dataclass(frozen=True, slots=True)
 class GuestPolled(SecondaryEvent):
     """Whether the promoted guest still runs on this host."""
 
@@ -437,6 +445,14 @@ class ResumeFailover:
 
 
 @dataclass(frozen=True, slots=True)
+class Relinquish:
+    """Undo the promotion that has followed the handover of `epoch` in `term`, unless the guest may have run."""
+
+    term: int
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
 class ClearFailoverRecord:
     """Remove the failover record, because the failover is complete or abandoned."""
 
@@ -479,6 +495,7 @@ Instruction = (
     | StoreOverride
     | StartGuest
     | ResumeFailover
+    | Relinquish
     | ClearFailoverRecord
     | Alarm
     | LogExitDelay

@@ -21,6 +21,7 @@
 | standby, probing, engine-lost, failed | promoting | the primary has handed the guest over | _accept_handover |
 | fencing, promoting | failed | fencing, storing the term or starting the guest fails | _fail |
 | failed | promoting | a step after the fence is retried | _promote |
+| failed | invalidated | the guest was handed over, has never run here, and is returned | _relinquish |
 | promoting | active | the guest has started | _on_guest_started |
 | active | ended, and back | the guest disappears from this host, or reappears | _on_guest_polled |
 | any before promoting | invalidated | the replica is corrupt, or protection or the guest has ended | _invalidate |
@@ -157,6 +158,8 @@ class SecondaryMachine(MachineState):
                 self._on_session_end(event)
             case ev.HandoverReceived():
                 self._on_handover(event)
+            case ev.RelinquishDone() if self.state is SecondaryState.PROMOTING:
+                self._on_relinquish_done(event)
             case ev.DisksFlushed():
                 self._on_disks_flushed(event)
             case ev.Tick():
@@ -642,6 +645,9 @@ class SecondaryMachine(MachineState):
         """The old guest is paused at the last acked epoch with its output blocked, so no fence is needed. It does not
         matter for how long it has had no engine. During a fence, wait for the primary to repeat the message.
         """
+        if self.state is SecondaryState.FAILED and self.failover.is_fenced:
+            self._relinquish(event)
+            return
         busy = self.failover.is_fenced or self.failover.step is FailoverStep.FENCING or self.storing_term
         if busy or self.state in PROMOTED or not event.in_session or event.epoch != self.session.replica_epoch:
             return
@@ -655,6 +661,27 @@ class SecondaryMachine(MachineState):
         if not (self.pending or self.storing_term):
             self.failover.suspect_at_attempt = None
             self._start_promotion(problems.HANDED_OVER)
+
+    def _relinquish(self, event: ev.HandoverReceived) -> None:
+        """Return a guest that could not be started. The repeated HANDOVER shows that its primary can still resume
+        it.
+        """
+        failover = self.failover
+        term = self.term - 1 if failover.has_term else self.term
+        same = event.term == term and (failover.step is FailoverStep.RESUMED or event.epoch == self.session.handover)
+        if same and not (failover.relinquish_tried or self.storing_term or self.suspect):
+            failover.relinquish_tried = True
+            self._enter(SecondaryState.PROMOTING, self.reason)  # nothing is retried in this state
+            self._emit(ev.Relinquish(event.term, event.epoch))
+
+    def _on_relinquish_done(self, event: ev.RelinquishDone) -> None:
+        assert self.reason is not None, "a step of the promotion has failed"
+        if event.relinquished:
+            self.failover.enter(FailoverStep.NONE)
+            self._invalidate(problems.relinquished(self.reason))
+            self._emit(ev.Alarm(self.reason))
+        else:
+            self._fail(self.reason, event.now_ns)
 
     # ------------------------------------------------------------ fencing
 
@@ -730,6 +757,7 @@ class SecondaryMachine(MachineState):
     def _start_promotion(self, reason: Problem) -> None:
         """Start the guest here, because the old one is proven to be stopped."""
         self.failover.enter(FailoverStep.FENCED)
+        self.failover.relinquish_tried = False
         self._suspend_epochs()
         self._enter(SecondaryState.PROMOTING, reason)
         self._keep_only_deferred_hello()

@@ -145,6 +145,14 @@ HANDOVER_UNDECIDED = Problem(
 )
 
 
+def relinquished(cause: Problem) -> Problem:
+    return Problem(
+        "relinquished",
+        f"The guest has not run here, and is returned to its primary. {cause.message}",
+        "Fix the cause before the next switchover. It would also prevent a failover.",
+    )
+
+
 def fenced(proof: str) -> Problem:
     return Problem("fenced", f"Fencing is complete: {sentence(proof)} The guest is being started here.")
 
@@ -179,7 +187,7 @@ def replica_suspect(epoch: int | None, cause: Problem) -> Problem:
 def promotion_failed(action: str, error: str) -> Problem:
     return Problem(
         "promotion-failed",
-        f"The primary is fenced, but {action} failed: {sentence(error)}",
+        f"The old guest is stopped, but {action} failed: {sentence(error)}",
         "Fix the cause; the start is retried every second. Do not stop the secondary.",
     )
 

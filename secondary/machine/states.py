@@ -107,6 +107,7 @@ class FailoverProgress:
     step: FailoverStep = FailoverStep.NONE
     attempt: int = 0  # number of the last probe or fence; results of earlier ones are ignored
     retry_ns: int = 0  # in FAILED: when to retry
+    relinquish_tried: bool = False  # for this promotion. After a failure, only its start is retried
     fence_withheld: bool = False  # the engine restart has timed out, but the host is spared for its other guests
     override_reason: Problem | None = None  # why the current attempt needs `failover --force`
     # The machine's `suspect` when the last attempt started. An operator's override covers only this problem.

@@ -14,10 +14,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.arbiter import RefusalCode
-from checkpointd.ha.ownership import FailoverPhase
+from checkpointd.ha.ownership import FailoverPhase, Side
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.native import DIGEST_SIZE, DigestKey
-from checkpointd.secondary.machine.events import CommitDone, CommitFailed, DisksUnusable, GuestStarted, StartFailed
+from checkpointd.secondary.machine.events import (
+    CommitDone,
+    CommitFailed,
+    DisksUnusable,
+    GuestStarted,
+    RelinquishDone,
+    StartFailed,
+)
 from checkpointd.secondary.receive.content import PROGRESS, UNCHANGED, WRITES
 from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
@@ -33,7 +40,7 @@ if TYPE_CHECKING:
     from checkpointd.block.superblock import EpochId
     from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.ownership import FailoverRecord
+    from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
     from checkpointd.secondary.disk.replica import GuestDisks
     from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -324,6 +331,32 @@ class ReplicaWorker:
             )
             return StartFailed(repr(error), self._clock())
         return self.start(record.term, paused=paused)
+
+    def relinquish(self, term: int, epoch: int) -> RelinquishDone:
+        """Undo the promotion that has followed the handover of `epoch` in `term`, unless the guest may have run
+        here.
+        """
+
+        def undone(record: Ownership) -> Ownership:
+            failover = record.failover
+            if (
+                record.never_ran
+                and failover
+                and failover.handover
+                and (failover.term, failover.epoch) == (term + 1, epoch)
+            ):
+                self._restorer.purge(self._uuid)  # first: without the record, its domain would count as the guest
+                return record.relinquished()
+            return record  # the term may not have been stored
+
+        try:
+            failpoints.point("secondary.before-relinquish")
+            record = self._failover_log.records.update(self._uuid, undone)
+            failpoints.point("secondary.after-relinquish")
+        except (CheckpointdError, OSError) as error:
+            log.error("%s: Cannot return the guest to its primary, so its start is retried here. %s", self._uuid, error)
+            return RelinquishDone(False, self._clock())
+        return RelinquishDone(record.owner is Side.PEER, self._clock())
 
     def _remove_image(self) -> None:
         """Remove the image, because the guest runs and must never be built from an older epoch."""

@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 
 from checkpointd.block.tracking.baseline import REGION_BYTES
+from checkpointd.block.tracking.change_log import FINGERPRINT_REGIONS
+from checkpointd.daemon.control import send_command
 from checkpointd.ha.ownership import Side
-from checkpointd.util.errors import NoSuchDomainError, UsageError
+from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from tests.support.processes import until
-from tests.support.rigs.switchover import NAME, two_hosts
+from tests.support.rigs.switchover import ENGINE, NAME, START_FAILS, TARGET, interrupt, two_hosts
 
 METER = Path(__file__).parents[1] / "support" / "disk_meter"
 DISK = 64 << 20  # bytes
@@ -28,8 +30,8 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
         for secondary in [source.serve(), target.serve()]:
             secondary.ready()
         read = []  # bytes that the daemons of both hosts have read from the volumes, for each resync
-        for turn in range(1, 5):
-            if turn != 3:  # one session has no disk write at all
+        for turn in range(1, 4):
+            if turn != 2:  # one session has no disk write at all
                 client.set(f"unprotected{turn}", "value")
                 client.save(f"unprotected{turn}")
             meter.write_text("")
@@ -38,7 +40,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             lines = map(str.split, meter.read_text().splitlines())
             read.append(sum(int(nbytes) for what, nbytes in lines if what == "read"))
             assert client.incr("n").value == str(turn)  # only in memory
-            if turn != 3:
+            if turn != 2:
                 client.save("n")
             if turn == 1:
                 assert source.command("switchover", NAME, "--to", "192.0.2.1")[0] == UsageError.exit_code
@@ -54,6 +56,57 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             assert filecmp.cmp(source.volume, target.volume, shallow=False)
             until(lambda: target.record.failover is None, "the end of the promotion")  # noqa: B023
             source, target = target, source
-        assert client.get("n").value == "4"
+        assert client.get("n").value == "3"
         assert read[0] >= 2 * DISK, "the meter detects a full comparison"
-        assert max(read[1:]) < 8 * REGION_BYTES, read
+        assert max(read[1:]) <= (2 * FINGERPRINT_REGIONS + 8) * REGION_BYTES, read  # the fingerprint is read twice
+
+
+def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its_protection(tmp_path: Path) -> None:
+    with two_hosts(tmp_path) as (source, target, address, client):
+        source.boot(address, 2 << 20)
+        target.serve(START_FAILS)
+        source.protect(target).state("protected")
+        client.incr("n")
+        code, output = source.command("switchover", NAME)
+        assert code == OwnershipError.exit_code
+        assert "the guest stays on this host" in output
+        assert client.incr("n").value == "2"
+        client.save("n")
+        until(lambda: source.status("primary").get("state") == "protected", "protection")
+        assert (source.runs_guest, target.domain) == (True, None)
+        assert target.record.generations == source.record.generations, "the promotion has left no generation"
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["without a primary", "with a new primary"])
+def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_force(
+    tmp_path: Path, restart: bool
+) -> None:
+    with two_hosts(tmp_path) as (source, target, address, client):
+        source.boot(address, 2 << 20)
+        secondary = target.serve("secondary.handover=kill")
+        primary = source.protect(target)
+        primary.state("protected")
+        client.incr("n")
+        send_command(source.entries("primary")[0], "switchover")
+        secondary.wait()
+        assert primary.stop() == 1
+        if restart:
+            source.protect(target, "--on-peer-loss", "continue").state("handed-over")
+        assert source.command("standalone", NAME)[0] == UsageError.exit_code
+        assert not source.runs_guest
+        code, output = source.command("standalone", NAME, "--force")
+        assert code == 0
+        assert "has not run the guest since the switchover" in output
+        assert client.incr("n").value == "2"
+        assert source.record.handed_over == 0
+
+
+@pytest.mark.parametrize(
+    ("point", "victim", "owner"),
+    [("primary.handover-stored", ENGINE, "beta"), ("secondary.after-term", TARGET, "alpha")],
+)
+def test_interrupted_switchover_leaves_one_guest_and_loses_nothing(
+    tmp_path: Path, point: str, victim: str, owner: str
+) -> None:
+    """tests/campaign/test_switchover_kills.py has all combinations."""
+    assert interrupt(tmp_path, point, victim) == owner

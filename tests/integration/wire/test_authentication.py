@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 
-from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, VERSION, Header, Kind, pack
+from checkpointd.wire import versions
+from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, Header, Kind, pack
 from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import encode
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_context
@@ -172,7 +173,6 @@ BROKEN = {
     "three parts": [HEAD, b"x", b"y"],
     "thousand parts": [HEAD] * 1000,
     "magic": [b"XXXX" + HEAD[4:]],
-    "version": [HEAD[:4] + struct.pack("<H", VERSION + 1) + HEAD[6:]],
     "kind": [HEAD[:6] + b"\x3f\x00" + HEAD[8:]],
     "other side's kind": [pack(Header(Kind.ACK, SESSION, TERM))],
     "other socket's kind": [pack(Header(Kind.DIGESTS_REQUEST, SESSION, TERM))],
@@ -198,7 +198,7 @@ def test_malformed_messages_do_not_affect_other_sessions(
         until(lambda: len(rig.secondary.errors) == len(BROKEN), "all faults")
     assert [record.getMessage() for record in caplog.records if "Malformed" in record.getMessage()] == [
         f"Closed the session of {rig.secondary.errors[0][0]}. Malformed message: header has 0 bytes, not 64. Check "
-        "that both hosts run the same release; if they do, report this as a bug."
+        "that both hosts run the same or adjacent releases; if they do, report this as a bug."
     ]
     assert {peer.key for peer, _ in rig.secondary.errors} == {keys.public}
     assert rig.secondary.server.bad_frames[keys.public] == len(BROKEN)
@@ -210,13 +210,14 @@ def test_malformed_messages_do_not_affect_other_sessions(
     assert bare.poll(int(LIMIT_S * 1000))
 
 
-def test_other_protocol_version_receives_reply_with_this_version(rig: Rig, tmp_path: Path) -> None:
+def test_other_protocol_version_receives_the_supported_range(rig: Rig, tmp_path: Path) -> None:
     keys = KeyStore(tmp_path / "older").own()
     rig.secondary_keys.trust("older", keys.public)
     older = rig.raw(keys)
-    older.send_multipart([HEAD[:4] + struct.pack("<H", VERSION - 1) + HEAD[6:]])
+    older.send_multipart([HEAD[:4] + struct.pack("<H", versions.SUPPORTED.oldest - 1) + HEAD[6:]])
     assert older.poll(int(LIMIT_S * 1000)), "its log has to name both versions, as ours does"
-    assert older.recv_multipart()[0][:6] == HEAD[:6]
+    assert older.recv_multipart() == [versions.notice()]
+    assert not rig.secondary.errors, "a later release falls back, so its first message must not suspend a session"
 
 
 @pytest.mark.parametrize("traffic", [CONTROL, BULK], ids=["control", "bulk"])

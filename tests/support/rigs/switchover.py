@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import signal
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.control import send_command
 from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from checkpointd.ha.ownership import Side
+from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -14,7 +18,7 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import kill, start_time
 from checkpointd.wire.keys import KeyStore
 from tests.support.oracles.leaks import nothing_leaks
-from tests.support.processes import until
+from tests.support.processes import until, wait_stopped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -100,3 +104,72 @@ def two_hosts(directory: Path) -> Iterator[tuple[Host, Host, str, KvClient]]:
         except BaseException as error:
             error.add_note("\n".join(f"===== {host.name}\n{host.logs()}" for host in hosts))
             raise
+
+
+# -------------------------------------------------------------------- interrupted switchovers
+
+ENGINE, SECONDARY, SOURCE, TARGET = VICTIMS = ("engine", "secondary", "source-host", "target-host")
+PRIMARY_POINTS = (
+    *("primary.after-last-epoch", "primary.before-handover", "primary.handover-stored", "primary.guest-isolated"),
+    *("primary.after-handover", "primary.before-destroy", "primary.after-destroy"),
+)
+SECONDARY_POINTS = (
+    *("secondary.handover", "secondary.before-handover-term", "secondary.after-term", "secondary.before-start"),
+    *("secondary.after-start", "secondary.before-handover-reply"),
+)
+# Reached only if the guest cannot be started on the target.
+RELINQUISH_POINTS = ("secondary.before-relinquish", "secondary.after-relinquish", "primary.after-unpause")
+START_FAILS = "secondary.before-start=fail+again"
+
+
+def interrupt(directory: Path, point: str, victim: str) -> str:
+    """Kill `victim` while a daemon is stopped at `point`, and restart what systemd or a reboot would restart. Assert
+    that the guest then runs on exactly one host, has lost nothing, and can be protected. Return that host's name.
+    """
+    with two_hosts(directory) as (source, target, address, client):
+        disk, stop = 2 << 20, f"{point}=stop"
+        source.boot(address, disk)
+        faults = [stop] * point.startswith("secondary") + [START_FAILS] * (point in RELINQUISH_POINTS)
+        secondary = target.serve(",".join(faults), peer_timeout="2s" if victim == SOURCE else "60s")
+        engine = source.protect(target, faults=stop * point.startswith("primary"))
+        engine.state("protected")
+        client.set("saved", "on disk")
+        client.save("saved")
+        client.set("unsaved", "in memory")
+        send_command(source.entries("primary")[0], "switchover")
+        stopped = engine if point.startswith("primary") else secondary
+        assert wait_stopped(stopped.pid), "the failpoint was not reached"
+
+        {ENGINE: engine.kill, SECONDARY: secondary.kill, SOURCE: source.power_off, TARGET: target.power_off}[victim]()
+        if stopped.process.poll() is None:
+            stopped.process.send_signal(signal.SIGCONT)
+        if victim == ENGINE and source.domain is not None:
+            source.protect(target)
+        # The only copy of the memory is lost with a host that may have run the guest. It then boots from its disk.
+        booted = victim == TARGET and target.record.owner is Side.LOCAL and target.record.promoted
+        booted = booted and not target.record.never_ran
+        # A guest that was being returned has no other memory than that on the source.
+        rebooted = victim == SOURCE and point in RELINQUISH_POINTS
+        if victim in (SECONDARY, TARGET):
+            target.serve().ready()
+        if booted:
+            target.boot(address, disk)
+        if rebooted:
+            until(lambda: target.record.owner is Side.PEER and target.record.secondary is None, "the relinquishment")
+            source.boot(address, disk)
+
+        assert client.get("saved").value == "on disk"
+        assert booted or rebooted or client.get("unsaved").value == "in memory"
+        client.set("after", "the fault")
+        client.save("after")
+        assert source.runs_guest != target.runs_guest
+        if target.runs_guest:
+            until(lambda: source.domain is None and not has_primary(source.directory / "state", UUID), "the cleanup")
+            source.serve()
+            target.protect(source)
+        elif rebooted:
+            source.protect(target)
+        owner = target if target.runs_guest else source
+        until(lambda: owner.status("primary").get("state") == "protected", "protection", timeout=PATIENCE)
+        assert client.get("after").value == "the fault"
+        return owner.name

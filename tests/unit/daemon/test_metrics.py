@@ -199,7 +199,7 @@ def test_every_state_is_classified() -> None:
     known = {str(state) for state in (*PrimaryState, *SecondaryState)}
     assert known >= PROTECTED_STATES | NOT_EXPECTED
     assert known - PROTECTED_STATES - NOT_EXPECTED == {
-        *("connecting", "syncing", "disconnected", "invalidating", "unprotected"),
+        *("connecting", "syncing", "disconnected", "invalidating", "unprotected", "handed-over"),
         *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted"),
     }
 

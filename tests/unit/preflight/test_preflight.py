@@ -330,8 +330,8 @@ def test_peer_xen_must_not_be_older() -> None:
     assert "4.9" in is_refused(with_peer(xen="4.9"), "versions").message  # by numbers, not as text
 
 
-def test_version_or_hypervisor_mismatch_is_refused() -> None:
-    is_refused(with_peer(release="0.2.0"), "versions", WireError)
+def test_other_release_is_accepted_and_other_hypervisor_is_refused() -> None:
+    assert all(result.verdict is not Verdict.REFUSED for result in run_checks(with_peer(release="0.2.0")))
     is_refused(with_peer(hypervisor="embedded"), "versions")
 
 

@@ -46,7 +46,7 @@ def test_header_layout_matches_specification() -> None:
         flags=1,
     )
     assert pack(header).hex() == (
-        "43484b310f00440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
+        "43484b311000440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
     )
     pages = replace(PAGES, digest=bytes(range(16)))
     assert pack(pages)[40:].hex() == "05000000" + "10000000" + bytes(range(16)).hex()
@@ -61,6 +61,10 @@ def test_kind_values_match_specification() -> None:
         "END": 0x05,
         "ENGINE_LOST": 0x06,
         "REGIONS_REQUEST": 0x07,
+        "SWITCHOVER_REQUEST": 0x08,
+        "HANDOVER": 0x09,
+        "SWITCHOVER_REPLY": 0x4C,
+        "HANDOVER_REPLY": 0x4D,
         "CHECK_REQUEST": 0x20,
         "CHECK_REPLY": 0x60,
         "START_REQUEST": 0x21,
@@ -253,6 +257,6 @@ def test_frame_error_survives_pickling() -> None:
     error = pickle.loads(pickle.dumps(FrameError("term", "is wrong")))
     assert (error.field, str(error)) == (
         "term",
-        "Malformed message: term is wrong. Check that both hosts run the same release; if they do, report this as a "
-        "bug.",
+        "Malformed message: term is wrong. Check that both hosts run the same or adjacent releases; if they do, "
+        "report this as a bug.",
     )

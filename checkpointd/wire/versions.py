@@ -1,0 +1,109 @@
+"""The protocol versions of this release, their differences, and their negotiation (docs/reference/wire-protocol.md,
+section 9). Pure.
+
+A client starts in its newest version, and the server replies in the version of the request. If the server does not
+support that version, it replies with a VERSIONS notice, and the client repeats the request in the highest common one.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from checkpointd.util.errors import WireError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+MAGIC: Final = 0x314B4843  # "CHK1" as bytes
+
+# These two layouts are the same in all versions.
+_PREFIX: Final = struct.Struct("<IH")  # of every message: magic, version
+_NOTICE: Final = struct.Struct("<IHHH")  # magic, 0 in place of a version, oldest, newest
+
+
+class VersionRange(NamedTuple):
+    oldest: int
+    newest: int  # inclusive
+
+    def includes(self, version: int) -> bool:
+        return self.oldest <= version <= self.newest
+
+    def __str__(self) -> str:
+        return str(self.newest) if self.oldest == self.newest else f"{self.oldest} to {self.newest}"
+
+
+class AddedField(NamedTuple):
+    """A field of a JSON payload that a supported version does not have."""
+
+    version: int  # the first that has it
+    kind: str  # the name of the message's Kind
+    path: tuple[str, ...]  # such as ("info", "name")
+    assumed: Any  # its JSON value in a message of an earlier version
+
+
+# A release supports its own version and the one before it. 16 is the first that can be negotiated.
+SUPPORTED = VersionRange(16, 16)
+# What the versions after SUPPORTED.oldest have added. Remove an entry when all supported versions have it.
+ADDED_KINDS: dict[str, int] = {}  # the first version that has each Kind, by name
+ADDED_FIELDS: list[AddedField] = []
+
+
+class IncompatibleVersionError(WireError):
+    """The two hosts have no protocol version in common."""
+
+
+def has_kind(kind: str, version: int) -> bool:
+    return ADDED_KINDS.get(kind, 0) <= version
+
+
+def downgrade(document: dict[str, Any], kind: str, version: int) -> None:
+    """Remove the fields that `version` does not have from a JSON payload."""
+    for parent, field in _missing_fields(document, kind, version):
+        del parent[field.path[-1]]
+
+
+def upgrade(document: dict[str, Any], kind: str, version: int) -> None:
+    """Set the fields that `version` does not have in a JSON payload of that version."""
+    for parent, field in _missing_fields(document, kind, version):
+        parent[field.path[-1]] = field.assumed
+
+
+def _missing_fields(document: dict[str, Any], kind: str, version: int) -> Iterator[tuple[dict[str, Any], AddedField]]:
+    for field in ADDED_FIELDS:
+        if field.kind == kind and field.version > version:
+            parent: Any = document
+            for name in field.path[:-1]:
+                parent = parent.get(name) if isinstance(parent, dict) else None
+            if isinstance(parent, dict):  # otherwise the object is null, or the decoder rejects it
+                yield parent, field
+
+
+def version_of(header: bytes | bytearray | memoryview) -> int | None:
+    """Return the version of a message of any release, given its first part. None: it is not of this protocol."""
+    if memoryview(header).nbytes < _PREFIX.size:
+        return None
+    magic, version = _PREFIX.unpack_from(header)
+    return int(version) if magic == MAGIC else None
+
+
+def notice() -> bytes:
+    """Return the reply to a control message of an unsupported version."""
+    return _NOTICE.pack(MAGIC, 0, *SUPPORTED)
+
+
+def negotiate(parts: Sequence[bytes | bytearray | memoryview]) -> int | None:
+    """Return the highest common version if a received message is a notice(), and otherwise None. Raises
+    IncompatibleVersionError.
+    """
+    if len(parts) != 1 or memoryview(parts[0]).nbytes != _NOTICE.size or version_of(parts[0]) != 0:
+        return None
+    theirs = VersionRange(*_NOTICE.unpack(parts[0])[2:])
+    common = min(SUPPORTED.newest, theirs.newest)
+    if not (SUPPORTED.includes(common) and theirs.includes(common)):
+        older = "the secondary" if theirs.newest < SUPPORTED.newest else "this host"
+        raise IncompatibleVersionError(
+            f"The secondary supports protocol {theirs}, and this host supports {SUPPORTED}. The hosts cannot "
+            f"communicate. Upgrade checkpointd on {older}, so that their releases are the same or adjacent."
+        )
+    return common

@@ -1,0 +1,119 @@
+"""One message of each kind, and the recording of their frames: `python -m tests.support.protocol_frames`.
+
+A recording is made once, when its protocol version is introduced, and is never changed after a release.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from pathlib import Path
+
+from checkpointd.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.native import DigestKey
+from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.problem import Problem
+from checkpointd.wire import messages as m
+from checkpointd.wire import versions
+from checkpointd.wire.frames import AUDIT_ENTRY, UNCHANGED_ENTRY, Header, Kind, PartEnd, pack_message, seal
+from checkpointd.wire.resync_state import ResumePoint, Span
+
+RECORDINGS = Path(__file__).parent / "data" / "protocol"
+SESSION, TERM = 0x1122334455667788, 5
+SEED = bytes(range(32))
+
+_UUID = "12345678-1234-4234-8234-123456789abc"
+_ID = "0123456789abcdef" * 2
+_HOST = HostIdentity("0b9f3a2e-boot", 4711, 123456, "/run/checkpointd/4.sock")
+_INFO = DomainInfo(
+    uuid=_UUID,
+    domid=4,
+    name="web",
+    nr_pfns=65536,
+    ram_pages=65000,
+    hypervisor="embedded",
+    host=_HOST,
+    config={"program": "kv", "term": 4},
+    disks={"xvda": 4 << 20},
+)
+_PROBLEM = Problem("stale", "The peer has newer disks.", "Start the guest on the peer.")
+_POINT = ResumePoint(7, (Span(3, 9), Span(4, 0)))
+_DISKS = m.SyncedDisks(_ID, 0, {0: Baseline((SyncPoints(_ID, 3, 9),), b"\0\1\0\0")}, _POINT)
+
+CONTROL: list[m.Message] = [
+    m.Hello(SESSION, TERM, _INFO, 100_000_000, SEED, b"static", 11, resume=True, generations=("0011223344556677",)),
+    m.Heartbeat(1, 2, 3, 4, 5, 6),
+    m.Query(12, 1),
+    m.Invalidate("stopped", keep_pages=True),
+    m.End(EndReason.REBOOT, disks=True),
+    m.EngineLost(_UUID, m.GuestCondition.STRANDED, "killed"),
+    m.RegionsRequest(1, 0, 2, 2),
+    m.SwitchoverRequest(),
+    m.Handover(12, _UUID),
+    m.CheckRequest(_UUID, "web", "0b9f3a2e-boot", "{}", "domain", "{}", {"xvda": 4096}, ("0011223344556677",)),
+    m.StartRequest(_UUID, ("0011223344556677",), "domain", discarded=True),
+    m.HelloAck(SESSION, TERM, 10, 9, True, 1 << 30, _HOST, _DISKS),
+    m.Refused(SESSION, TERM, "busy", "Another engine protects this guest."),
+    m.HeartbeatAck(1, 2, 11, 10, True, (4 << 20,)),
+    m.Ack(12, 1, final=True),
+    m.Missing(12, 1, ((0, 2), (5, 5))),
+    m.Committed(12, 1000, 16),
+    m.ResyncRequest("audit failed"),
+    m.Invalidated(SESSION),
+    m.EngineLostAck(SESSION),
+    m.ShutdownRequest(SESSION),
+    m.RegionsReply(1, 10, m.IN_MEMORY + m.UNREADABLE),
+    m.SwitchoverReply(_PROBLEM),
+    m.HandoverReply(m.HandoverOutcome.DECLINED, _PROBLEM),
+    m.CheckReply(
+        *("1.0", "xen", "4.17", 1 << 30, 1 << 34, "disk", 1 << 40, 1 << 29, "0183fbff", "0000000d"),
+        fence=m.FenceStatus.READY,
+        guest_here=False,
+        starts_at_boot=True,
+        clock_ns=1_700_000_000_000_000_000,
+        start_problem=_PROBLEM,
+    ),
+    m.StartReply(_PROBLEM),
+]
+
+# Bulk payloads. Those that wire/ does not decode are only as long as their kind requires.
+BULK: dict[Kind, bytes] = {
+    Kind.PAGES: bytes(range(24)),
+    Kind.ZERO: struct.pack("<Q", 7),
+    Kind.UNPOPULATED: struct.pack("<Q", 8),
+    Kind.CONTEXT: bytes(range(8)),
+    Kind.AUDIT: AUDIT_ENTRY.pack(7, bytes(range(16))),
+    Kind.PART_END: PartEnd(3, True, 56).pack(),
+    Kind.COMPRESSED: bytes(range(33)),
+    Kind.WRITES: struct.pack("<IIQQQ", 0, 1, 512, 512, 3),
+    Kind.DEVICES: b"\1",
+    Kind.UNCHANGED: UNCHANGED_ENTRY.pack(0, 2, bytes(range(16))),
+    Kind.PROGRESS: _POINT.pack(),
+}
+
+
+def frames(version: int) -> dict[str, list[str]]:
+    """Return the ZeroMQ parts of each example in this protocol version, in hexadecimal, by the name of its kind."""
+    key = DigestKey(SEED)
+    bulk = [(Header(kind, SESSION, TERM, 12, 1, 3, 1), payload) for kind, payload in BULK.items()]
+    bulk += [
+        (Header(Kind.DIGESTS_REQUEST, SESSION, TERM, flags=1), b""),
+        (Header(Kind.DIGESTS, SESSION, TERM, sequence=2, flags=1), bytes(range(24))),
+        (Header(Kind.BULK_ACK, SESSION, TERM, 12, 1, 3), b""),
+    ]
+    found = {
+        name: [part.hex() for part in m.encode(message, session=SESSION, term=TERM, version=version)]
+        for message in CONTROL
+        if versions.has_kind(name := m._KINDS[type(message)].name, version)
+    }
+    for header, payload in bulk:
+        if versions.has_kind(header.kind.name, version):
+            found[header.kind.name] = [
+                part.hex() for part in pack_message(seal(header, payload, key), payload, version)
+            ]
+    return found
+
+
+if __name__ == "__main__":
+    newest = versions.SUPPORTED.newest
+    (RECORDINGS / f"{newest}.json").write_text(json.dumps(frames(newest), indent=1) + "\n", encoding="ascii")
