@@ -51,6 +51,7 @@ FAILURE_MEMORY: Final = 60 * SECOND  # a failure is reported, and lengthens the 
 
 _URGENT: Final = (a.Swap, a.Claim, a.Promote, a.Adopt, a.StopEngine, a.UnblockOutput, a.ResumeGuest)
 _SWITCHING: Final = (EngineState.HANDED_OVER, EngineState.UNRESPONSIVE)
+_BY_OPERATOR: Final = (Cause.PROTECT, Cause.FORCED)
 _PROMOTIONS: Final = (Cause.FAILOVER, Cause.SWITCHOVER)
 _FINAL_ENDS: Final = (EndReason.POWEROFF, EndReason.DESTROYED, EndReason.CRASH, EndReason.MOVED)
 
@@ -144,8 +145,8 @@ class Reconciler:
                     if action.spec.move_to == host.id:
                         memory.move_failure = problems.standby_refused(host.name, problem)
                 return
-            case a.StartSwitchover() if problem:
-                memory.move_failure = problem
+            case a.StartSwitchover():
+                memory.switching, memory.move_failure = True, problem
             case a.StartEngine(spec=spec):
                 in_term.engine_starts += 1
                 in_term.engine_spec = spec
@@ -186,7 +187,7 @@ def accounts_for(stored: StoredRecord | None, record: ClusterRecord) -> bool:
     """Return whether a host's stored state explains a later record that names it as the owner. If it does not, the host
     has lost state, and its disks may be as old as that state.
     """
-    if record.cause in (Cause.PROTECT, Cause.FORCED):
+    if record.cause in _BY_OPERATOR:
         return True  # an operator has chosen this host
     if stored is None:
         return False
@@ -199,7 +200,7 @@ def _is_forced(stored: StoredRecord, record: ClusterRecord) -> bool:
     """Return whether an operator has made this host the owner without etcd, which still has an unrelated `record`."""
     if stored.record.cause is not Cause.FORCED or not stored.is_owner or record == stored.record:
         return False
-    follows = record.cause is Cause.FORCED or (record.owner == stored.host and accounts_for(stored, record))
+    follows = record.cause in _BY_OPERATOR or (record.owner == stored.host and accounts_for(stored, record))
     return not (follows and record.term > stored.record.term)
 
 
@@ -265,14 +266,17 @@ class _GuestStep:
         action = self._follow_record()
         if action and not _is_due(memory, action, self.now):
             action = None
-        if memory.switchover.problem and self._is_before(memory.switchover.until + FAILURE_MEMORY):
-            memory.problem = memory.switchover.problem if self._reports_switchover() else memory.problem
+        if self._reports_switchover():
+            memory.problem = memory.switchover.problem
         return action
 
     def _reports_switchover(self) -> bool:
         """A failed switchover is reported until the next request, unless the guest has a more urgent problem."""
-        local = self.local
-        return self.spec.move_to is None and local.domain is DomainState.RUNNING and self._obstacle is None
+        memory = self.memory
+        if memory.switchover.problem is None or self._obstacle or (self.spec.move_to and not memory.move_failure):
+            return False
+        is_settled = self.local.domain is DomainState.RUNNING or self.spec.desired is Desired.STOPPED
+        return is_settled and self._is_before(memory.switchover.until + FAILURE_MEMORY)
 
     # ------------------------------------------------------------ the record
 
@@ -332,16 +336,14 @@ class _GuestStep:
 
     def _as_standby(self, stored: StoredRecord) -> a.Action | None:
         replica = self.local.replica
-        if stored.has_claim:  # it has silenced the secondary, so it is always completed, even without the replica
+        if stored.has_claim:  # it blocks the owner, so it is always completed, even without the replica
             if replica and replica.state in (ReplicaState.CLAIMING, ReplicaState.UNRESPONSIVE):
                 return None
             return self._swap(
                 self.view.host, None, Cause.SWITCHOVER if replica and replica.handover else Cause.FAILOVER
             )
-        if replica is None:
-            return None
-        if 0 < replica.term < self.record.term:
-            return a.DropReplica(self.uuid, self.record.term)
+        if replica is None or replica.term != self.record.term:
+            return self._drop_replica()
         if replica.state is not ReplicaState.PEER_LOST or self.spec.desired is not Desired.RUNNING:
             return None
         # Without quorum a claim would turn a short network fault into an outage until etcd is back.
@@ -356,21 +358,21 @@ class _GuestStep:
         return None
 
     def _drop_replica(self) -> a.Action | None:
+        """Drop a replica, or a failed promotion, of an earlier term."""
         replica = self.local.replica
-        if replica is None or replica.state is ReplicaState.UNRESPONSIVE:
-            return None
-        return a.DropReplica(self.uuid, self.record.term)
+        return a.DropReplica(self.uuid, self.record.term) if replica and 0 < replica.term < self.record.term else None
 
     # ------------------------------------------------------------ a former owner
 
     def _as_former_owner(self) -> a.Action | None:
         """Stop a stale domain, and keep it for as long as the guest may be relinquished."""
-        local = self.local
+        local, memory = self.local, self.memory
         if local.engine:
             return a.StopEngine(self.uuid)
-        if local.domain in (DomainState.ABSENT, DomainState.UNKNOWN):
-            if local.domain is DomainState.ABSENT:
-                self.memory.switching, self.memory.move_failure = False, None
+        if local.domain is DomainState.UNKNOWN:
+            return None
+        if local.domain is DomainState.ABSENT:  # the guest has moved
+            memory.switching, memory.move_failure, memory.switchover = False, None, _Backoff()
             return None
         if self._owner_has_run_guest():
             return a.DestroyGuest(self.uuid)
@@ -382,7 +384,7 @@ class _GuestStep:
         owner = self._report_of(self.record.owner)
         if owner is None or owner.stored is None or owner.stored.record != self.record:
             return False
-        return not owner.never_ran and owner.replica is None
+        return not owner.never_ran and (owner.replica is None or owner.domain is DomainState.RUNNING)
 
     # ------------------------------------------------------------ the owner
 
@@ -390,8 +392,10 @@ class _GuestStep:
         local, record = self.local, self.record
         if local.restored:
             return self._blocked(problems.stale_state(self.spec.name, record.term))
-        if record.cause in _PROMOTIONS and self._is_promotion_incomplete():
+        if record.cause in _PROMOTIONS and local.never_ran:
             return self._complete_promotion()
+        if local.replica and local.replica.state is ReplicaState.PROMOTING and local.replica.term == record.term:
+            return None
         if record.standby is None:  # no other host can start the guest, so the clients come first
             if local.engine:
                 return a.StopEngine(self.uuid)
@@ -399,6 +403,8 @@ class _GuestStep:
                 return a.ResumeGuest(self.uuid)
             if local.output_blocked and local.domain in (DomainState.RUNNING, DomainState.PAUSED):
                 return a.UnblockOutput(self.uuid)
+        elif self._is_reboot_blocked(record.standby) and not self.obstacle:
+            return self._standby_failed(record.standby, problems.standby_lost(self._name_of(record.standby)))
         if local.domain is DomainState.ENDED and local.engine is None:
             return a.CompleteShutdown(self.uuid)
         if self.spec.desired is Desired.UNMANAGED:
@@ -408,7 +414,7 @@ class _GuestStep:
         action = self._replicate(record.standby) if record.standby else None
         if action or self.in_term.releasing:
             return action
-        return self._update_spec() or self._place() or self._switch_over()
+        return self._update_spec() or self._place() or self._switch_over() or self._drop_replica()
 
     def _unmanage(self) -> a.Action | None:
         if not self.view.quorum:
@@ -442,24 +448,15 @@ class _GuestStep:
 
     # ------------------------------------------------------------ the owner after its claim has won
 
-    def _is_promotion_incomplete(self) -> bool:
-        local = self.local
-        if local.domain is DomainState.RUNNING and not local.never_ran:
-            return local.replica is not None and local.replica.state is ReplicaState.PROMOTING
-        return local.never_ran or (local.replica is not None and local.replica.state is not ReplicaState.UNRESPONSIVE)
-
     def _complete_promotion(self) -> a.Action | None:
         """Wait for the guest to start. If it cannot, relinquish it to its former owner, or boot it from the disks."""
         local, previous = self.local, self.record.previous
         state = local.replica.state if local.replica else None
+        former = self._report_of(previous) if previous else NO_REPORT
+        awaits_former = former is None and not self._has_lasted("former owner unreachable", PEER_GRACE)
         if state is ReplicaState.CLAIMED:
             return a.Promote(self.uuid, self.record)
-        if state not in (None, ReplicaState.FAILED):
-            return None
-        if not local.never_ran:
-            return self._boot() if local.domain is DomainState.ABSENT else None
-        former = self._report_of(previous) if previous else NO_REPORT
-        if former is None and not self._has_lasted("former owner unreachable", PEER_GRACE):
+        if state not in (None, ReplicaState.FAILED) or awaits_former:
             return None
         if obstacle := self.obstacle:
             return self._blocked(obstacle)  # the secondary keeps trying meanwhile
@@ -532,7 +529,7 @@ class _GuestStep:
         engine, in_term, name = self.local.engine, self.in_term, self._name_of(standby)
         if self.memory.chosen == standby:
             self.memory.chosen = None
-        if standby not in self.view.cluster.hosts or self._is_reboot_blocked(standby):
+        if standby not in self.view.cluster.hosts:
             return self._standby_failed(standby, problems.standby_lost(name))
         if engine is None:
             return self._start_engine(standby)
@@ -562,7 +559,7 @@ class _GuestStep:
         """Return whether a reboot seems to wait at the start gate, which needs a reply from the standby."""
         peer = self.view.peers.get(standby)
         limit = PROCESS_LIMIT if peer and peer.secondary_ready else PEER_GRACE
-        return self.local.domain is DomainState.UNKNOWN and self._has_lasted("rebooting", limit)
+        return self.local.domain in (DomainState.ENDED, DomainState.UNKNOWN) and self._has_lasted("rebooting", limit)
 
     def _start_engine(self, standby: HostId) -> a.Action | None:
         local, name = self.local, self._name_of(standby)
@@ -665,14 +662,15 @@ class _GuestStep:
             return None
         if self.obstacle:
             return self._blocked(self.obstacle)
-        if self._report_of(standby) is None:  # only its agent can swap
+        report = self._report_of(standby)  # only its agent can swap, and it commits the first epoch after the ack
+        if report is None:
             if target and self._has_lasted("target unavailable", PEER_GRACE):
                 memory.move_failure = problems.target_unavailable(self._name_of(target))
                 return self._update_spec()
             return self._blocked(None if target else problems.DRAIN_BLOCKED)
-        if target is None and self._is_before(memory.switchover.until):
+        is_ready = report.replica is not None and report.replica.state is ReplicaState.STANDBY
+        if not is_ready or (target is None and self._is_before(memory.switchover.until)):
             return None
-        memory.switching = True
         return a.StartSwitchover(self.uuid)
 
     # ------------------------------------------------------------ primitives

@@ -1,0 +1,67 @@
+"""etcd, as a linearizable register whose writes can be applied late, or never."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from checkpointd.cluster import actions as a
+from checkpointd.cluster.schema import ClusterState, Guest
+from tests.support.cluster_model.simulation import LATENCY, UUID
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.cluster.schema import GuestSpec, Host
+    from checkpointd.ha.cluster_record import ClusterRecord
+    from checkpointd.util.problem import Problem
+    from tests.support.cluster_model.simulation import Simulation
+
+
+class Etcd:
+    def __init__(self, simulation: Simulation, hosts: list[Host], spec: GuestSpec, record: ClusterRecord) -> None:
+        self._simulation = simulation
+        self.hosts, self.spec, self.history = {host.id: host for host in hosts}, spec, [record]
+        self.frozen: Problem | None = None
+        self.quorum = True
+        self.delay = 0.0  # s until a write that is sent now is applied
+        self.pending = 0  # swaps that were sent, and are not applied yet
+
+    @property
+    def record(self) -> ClusterRecord:
+        return self.history[-1]
+
+    def read(self) -> ClusterState:
+        return ClusterState(hosts=dict(self.hosts), guests={UUID: Guest(self.spec, self.record)}, frozen=self.frozen)
+
+    def edit_spec(self, **changes: Any) -> None:
+        self.spec = replace(self.spec, **changes)
+
+    def restore(self, record: ClusterRecord) -> None:
+        self.history.append(record)
+
+    def matches(self, old: ClusterRecord) -> bool:
+        return old == self.record
+
+    def write(self, action: a.Swap | a.UpdateSpec | a.Freeze, applied: Callable[[], object]) -> None:
+        def apply() -> None:
+            if not self.quorum and self._simulation.rng.random() < 0.9:
+                self._simulation.after(1, apply)  # it may be committed when the quorum returns
+                return
+            self.pending -= isinstance(action, a.Swap)
+            if self.quorum:
+                self._apply(action)
+                applied()
+
+        self.pending += isinstance(action, a.Swap)
+        self._simulation.after(self.delay + 10 * LATENCY, apply)
+
+    def _apply(self, action: a.Swap | a.UpdateSpec | a.Freeze) -> None:
+        match action:
+            case a.Swap(_, old, new) if self.matches(old) and not self.frozen:
+                self.history.append(new)
+                self._simulation.log(f"etcd: {new}")
+            case a.UpdateSpec(_, old_spec, new_spec) if old_spec == self.spec:
+                self.spec = new_spec
+            case a.Freeze(_, reason):
+                self.frozen = reason

@@ -1,0 +1,307 @@
+"""Single decisions of the reconciler, and the order of candidates. test_schedules.py has entire failures."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from checkpointd.cluster import actions as a
+from checkpointd.cluster import placement
+from checkpointd.cluster import reconciler as r
+from checkpointd.cluster.reconciler import SECOND, Reconciler
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+)
+from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.problem import Problem
+
+GIB = 1 << 30
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+HOSTS = [
+    Host(name=f"h{n:02}", key=f"key{n}", address="::1", agent_port=1, control_port=2, bulk_port=3) for n in range(16)
+]
+A, B, C = HOSTS[:3]
+SPEC = GuestSpec(info=DomainInfo(UUID, 1, "web", 1 << 18, 1 << 18, "embedded", HostIdentity("boot", 1, 1)))  # 1 GiB
+PAIRED = ClusterRecord(5, A.id, B.id, Cause.STANDBY)
+ALONE = ClusterRecord(5, A.id, None, Cause.STANDBY)
+REFUSAL = Problem("no-space", "The volume group is full.")
+IDLE = HostReport(secondary_ready=True, free_memory=8 * GIB)
+
+
+def view(record: ClusterRecord, spec: GuestSpec = SPEC, *, host: Host = A, intent: int = 0, **local: Any) -> a.View:
+    """The view of a host that has adopted `record`, in a cluster of three whose other hosts are idle."""
+    owner = {"domain": DomainState.RUNNING, "permitted": True} if record.owner == host.id else {}
+    report = replace(GuestReport(stored=StoredRecord(host.id, record, intent)), **{**owner, **local})
+    return a.View(
+        host=host.id,
+        cluster=ClusterState(hosts={each.id: each for each in (A, B, C)}, guests={UUID: Guest(spec, record)}),
+        quorum=True,
+        local=replace(IDLE, guests={UUID: report}),
+        peers={each.id: IDLE for each in (A, B, C) if each != host},
+    )
+
+
+def with_peer(old: a.View, host: Host, **guest: Any) -> a.View:
+    return replace(old, peers={**old.peers, host.id: replace(IDLE, guests={UUID: GuestReport(**guest)})})
+
+
+def with_etcd(old: a.View, record: ClusterRecord) -> a.View:
+    return replace(old, cluster=replace(old.cluster, guests={UUID: Guest(SPEC, record)}))
+
+
+def drained(old: a.View, host: Host, drain: Drain = Drain.OPERATOR) -> a.View:
+    return replace(old, cluster=replace(old.cluster, hosts={**old.cluster.hosts, host.id: replace(host, drain=drain)}))
+
+
+def engine(state: EngineState) -> EngineReport:
+    return EngineReport(state=state, term=5)
+
+
+def code(reconciler: Reconciler) -> str | None:
+    problem = reconciler.problem(UUID)
+    return problem.code if problem else None
+
+
+def first_action(current: a.View, reconciler: Reconciler | None = None, now: int = 0) -> tuple[a.Action, int]:
+    """Step at each deadline of an unchanging view. Return the first action and its time."""
+    reconciler = reconciler or Reconciler()
+    while not (actions := reconciler.step(current, now)):
+        deadline = reconciler.deadline()
+        assert deadline is not None, "the reconciler waits indefinitely"
+        now = deadline
+    (action,) = actions
+    return action, now
+
+
+# -------------------------------------------------------------------- the owner
+
+
+def test_protected_guest_needs_no_action_and_no_timer() -> None:
+    reconciler = Reconciler()
+    assert reconciler.step(view(PAIRED, engine=engine(EngineState.PROTECTED), output_blocked=True), 0) == []
+    assert (reconciler.deadline(), reconciler.problem(UUID)) == (None, None)
+
+
+def test_busy_guest_gets_no_action() -> None:
+    assert Reconciler().step(view(ALONE), 0, {UUID}) == []
+
+
+def test_output_is_unblocked_before_placement() -> None:
+    assert first_action(view(ALONE, output_blocked=True)) == (a.UnblockOutput(UUID), 0)
+
+
+@pytest.mark.parametrize(("blocked", "limit"), [(True, r.HUNG_LIMIT), (False, r.PROCESS_LIMIT)])
+def test_unresponsive_engine_is_stopped_after_its_limit(*, blocked: bool, limit: int) -> None:
+    current = view(PAIRED, engine=engine(EngineState.UNRESPONSIVE), output_blocked=blocked)
+    assert first_action(current) == (a.StopEngine(UUID), limit)
+
+
+def test_engine_that_responds_in_between_is_not_stopped() -> None:
+    reconciler = Reconciler()
+    for second in range(100):
+        state = EngineState.UNRESPONSIVE if second % 5 else EngineState.PROTECTED
+        assert reconciler.step(view(PAIRED, engine=engine(state), output_blocked=True), second * SECOND) == []
+
+
+def test_slow_sync_is_not_a_failure() -> None:
+    current = view(PAIRED, engine=engine(EngineState.SYNCING))
+    reconciler = Reconciler()
+    for peers in (with_peer(current, B, replica=ReplicaReport(state=ReplicaState.SYNCING, term=5)).peers, {}):
+        assert reconciler.step(replace(current, peers=peers), 0) == []
+        assert reconciler.deadline() is None
+
+
+def test_engine_that_keeps_exiting_loses_its_standby() -> None:
+    current, reconciler, now = with_peer(view(PAIRED), B, stored=StoredRecord(B.id, PAIRED)), Reconciler(), 0
+    for _ in range(r.ENGINE_STARTS_MAX):
+        action, now = first_action(current, reconciler, now)
+        assert action == a.StartEngine(UUID, SPEC)
+        reconciler.completed(action, None, now)
+    assert first_action(current, reconciler, now)[0] == a.StoreIntent(UUID, 6)
+
+
+def test_dead_engine_without_quorum_is_restarted_in_its_term() -> None:
+    current = replace(view(PAIRED, output_blocked=True), quorum=False, peers={})
+    assert first_action(current) == (a.StartEngine(UUID, SPEC), 0)
+
+
+def test_standby_removed_from_the_cluster_is_released() -> None:
+    current = view(PAIRED, intent=6, engine=engine(EngineState.PROTECTED))
+    current = replace(current, cluster=replace(current.cluster, hosts={A.id: A}))
+    assert first_action(current) == (a.Swap(UUID, PAIRED, PAIRED.next(A.id, None, Cause.STANDBY)), 0)
+
+
+def test_changed_options_end_the_term() -> None:
+    reconciler, protected = Reconciler(), engine(EngineState.PROTECTED)
+    assert reconciler.step(view(PAIRED, engine=protected), 0) == []
+    changed = replace(SPEC, options={"interval": "50ms"})
+    assert reconciler.step(view(PAIRED, changed, engine=protected), 0) == [a.StoreIntent(UUID, 6)]
+
+
+def test_domain_paused_by_operator_is_not_resumed() -> None:
+    reconciler = Reconciler()
+    assert reconciler.step(view(ALONE, domain=DomainState.PAUSED), 0) == []
+    assert code(reconciler) == "guest-paused"
+    assert reconciler.step(view(ALONE, domain=DomainState.PAUSED, held=True), 0) == [a.ResumeGuest(UUID)]
+
+
+def test_spec_follows_new_disks_but_not_a_new_domid() -> None:
+    protected, grown = engine(EngineState.PROTECTED), replace(SPEC.info, disks={"xvda": GIB})
+    assert Reconciler().step(view(PAIRED, engine=protected, info=replace(SPEC.info, domid=9)), 0) == []
+    update = a.UpdateSpec(UUID, SPEC, replace(SPEC, info=grown))
+    assert Reconciler().step(view(PAIRED, engine=protected, info=grown), 0) == [update]
+
+
+@pytest.mark.parametrize("end", [*EndReason, None])
+@pytest.mark.parametrize("permitted", [True, False])
+def test_only_a_deliberate_end_with_a_permit_stops_the_guest(end: EndReason | None, *, permitted: bool) -> None:
+    action, _ = first_action(view(ALONE, domain=DomainState.ABSENT, end=end, permitted=permitted))
+    if permitted and end not in (None, EndReason.REBOOT, EndReason.HOST_LOST):
+        assert action == a.UpdateSpec(UUID, SPEC, replace(SPEC, desired=Desired.STOPPED, ended=end))
+    else:
+        assert action == a.StoreIntent(UUID, 6)
+
+
+def test_guest_ended_by_host_shutdown_is_neither_stopped_nor_booted() -> None:
+    current = drained(view(ALONE, domain=DomainState.ABSENT, end=EndReason.POWEROFF), A, Drain.SHUTDOWN)
+    assert Reconciler().step(current, 0) == []
+
+
+def test_boot_grace_is_counted_from_quorum() -> None:
+    current, reconciler = replace(view(PAIRED, domain=DomainState.ABSENT, permitted=False), peers={}), Reconciler()
+    assert reconciler.step(replace(current, quorum=False), 0) == []
+    assert first_action(current, reconciler, 100 * SECOND) == (a.StoreIntent(UUID, 6), 100 * SECOND + r.PEER_GRACE)
+
+
+@pytest.mark.parametrize(
+    ("standby", "wait"),
+    [
+        ({"replica": ReplicaReport(state=ReplicaState.STANDBY, term=5)}, r.FAILOVER_LIMIT),
+        ({"stored": StoredRecord(B.id, PAIRED, 6)}, r.FAILOVER_LIMIT),
+        ({"replica": ReplicaReport(state=ReplicaState.UNRESPONSIVE)}, r.PEER_GRACE),
+        ({"replica": ReplicaReport(state=ReplicaState.SYNCING, term=5)}, 0),
+        ({}, 0),
+    ],
+)
+def test_boot_waits_for_a_standby_that_can_fail_over(standby: dict[str, Any], wait: int) -> None:
+    current = with_peer(view(PAIRED, domain=DomainState.ABSENT, permitted=False), B, **standby)
+    assert first_action(current) == (a.StoreIntent(UUID, 6), wait)
+
+
+def test_unmanaged_guest_still_completes_its_shutdown() -> None:
+    current = view(ALONE, replace(SPEC, desired=Desired.UNMANAGED), stored=None, domain=DomainState.ENDED)
+    assert first_action(current) == (a.CompleteShutdown(UUID), 0)
+
+
+@pytest.mark.parametrize("problem", [REFUSAL, None])
+def test_action_that_fails_or_has_no_effect_is_repeated_with_a_limited_back_off(problem: Problem | None) -> None:
+    current, reconciler, times = view(ALONE, output_blocked=True), Reconciler(), [0]
+    for _ in range(12):
+        action, now = first_action(current, reconciler, times[-1])
+        reconciler.completed(action, problem, now)
+        times.append(now)
+    assert times[-1] - times[-2] == r.RETRY_MAX_URGENT
+    assert reconciler.problem(UUID) == problem
+
+
+# -------------------------------------------------------------------- the other roles, and etcd
+
+
+def test_standby_claims_only_if_it_can_swap() -> None:
+    current = view(PAIRED, host=B, replica=ReplicaReport(state=ReplicaState.PEER_LOST, term=5))
+    assert first_action(current) == (a.Claim(UUID, 5), 0)
+    assert Reconciler().step(replace(current, quorum=False), 0) == []
+    assert Reconciler().step(replace(current, cluster=replace(current.cluster, frozen=REFUSAL)), 0) == []
+    assert Reconciler().step(with_peer(current, A, stored=StoredRecord(A.id, replace(ALONE, term=6))), 0) == []
+
+
+def test_guest_is_relinquished_only_to_its_former_owner() -> None:
+    won = ClusterRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
+    current = view(won, host=B, intent=7, domain=DomainState.ABSENT, never_ran=True)
+    current, reconciler = with_peer(current, C, stored=StoredRecord(C.id, won), domain=DomainState.PAUSED), Reconciler()
+    assert reconciler.step(current, 0) == [a.CancelPromotion(UUID)]
+    reconciler.completed(a.CancelPromotion(UUID), None, 0)
+    assert reconciler.step(current, 0) == [a.Swap(UUID, won, won.next(B.id, None, Cause.BOOT))]
+    current = with_peer(current, A, domain=DomainState.PAUSED)
+    assert reconciler.step(current, 0) == [a.Swap(UUID, won, won.next(A.id, None, Cause.RELINQUISH))]
+
+
+@pytest.mark.parametrize("found", [replace(PAIRED, term=4), ALONE, None])
+def test_lost_record_freezes_only_with_quorum(found: ClusterRecord | None) -> None:
+    current = view(PAIRED, engine=engine(EngineState.PEER_LOST))
+    current = with_etcd(current, found) if found else replace(current, cluster=replace(current.cluster, guests={}))
+    assert isinstance(first_action(current)[0], a.Freeze)
+    assert Reconciler().step(replace(current, quorum=False), 0) == []
+    assert Reconciler().step(replace(current, cluster=replace(current.cluster, frozen=REFUSAL)), 0) == []
+
+
+@pytest.mark.parametrize("term", [5, 7, 9])
+def test_forced_record_blocks_only_its_guest_whatever_the_term_in_etcd(term: int) -> None:
+    reconciler, forced = Reconciler(), ClusterRecord(7, A.id, None, Cause.FORCED)
+    assert reconciler.step(with_etcd(view(forced), ClusterRecord(term, B.id, None, Cause.FAILOVER)), 0) == []
+    assert code(reconciler) == "forced"
+
+
+# -------------------------------------------------------------------- placement
+
+
+def test_candidates_are_ordered_by_preference_volumes_and_memory() -> None:
+    current = view(ALONE)
+    current = replace(current, peers={B.id: IDLE, C.id: replace(IDLE, free_memory=9 * GIB)})
+    assert placement.candidates(current, UUID) == [C, B]
+    current = with_peer(current, B, has_volumes=True)
+    assert placement.candidates(current, UUID) == [B, C]
+    guests = {UUID: Guest(replace(SPEC, preferred_standby=C.id), ALONE)}
+    assert placement.candidates(replace(current, cluster=replace(current.cluster, guests=guests)), UUID) == [C, B]
+
+
+def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
+    current = view(ALONE)
+    for without_b in (
+        drained(current, B),
+        with_peer(current, B, domain=DomainState.PAUSED),
+        replace(current, peers={C.id: IDLE}),
+        replace(current, peers={B.id: HostReport(), C.id: IDLE}),
+    ):
+        assert placement.candidates(without_b, UUID) == [C]
+
+
+def test_refusing_hosts_are_asked_in_turn_with_a_back_off() -> None:
+    current, reconciler, now, asked = view(ALONE), Reconciler(), 0, []
+    for _ in range(6):
+        action, now = first_action(current, reconciler, now)
+        assert isinstance(action, a.PrepareStandby)
+        reconciler.completed(action, REFUSAL, now)
+        asked.append((action.host, now // SECOND))
+    assert asked == [(B, 0), (C, 0), (B, 2), (C, 2), (B, 6), (C, 6)]
+    reconciler.step(current, now)
+    assert code(reconciler) == "no-standby"
+    assert REFUSAL.message in str(reconciler.problem(UUID))
+
+
+def test_many_guests_are_spread_with_two_first_copies_per_host() -> None:
+    uuids = [f"{n:08x}{UUID[8:]}" for n in range(200)]
+    one = view(ALONE)
+    current = replace(
+        one,
+        cluster=ClusterState(hosts={each.id: each for each in HOSTS}, guests=dict.fromkeys(uuids, Guest(SPEC, ALONE))),
+        local=replace(IDLE, guests=dict.fromkeys(uuids, one.local.guests[UUID])),
+        peers={each.id: IDLE for each in HOSTS[1:]},
+    )
+    reconciler = Reconciler()
+    actions = reconciler.step(current, 0)
+    asked = [action.host for action in actions if isinstance(action, a.PrepareStandby)]
+    assert asked[:15] == HOSTS[1:]
+    assert Counter(asked) == dict.fromkeys(HOSTS[1:], 2)
+    assert reconciler.step(current, 0, {action.uuid for action in actions}) == []
