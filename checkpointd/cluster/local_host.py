@@ -7,10 +7,11 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Hashable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import checkpointd
 from checkpointd.admin.switchover import hand_over
@@ -56,7 +57,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_stopped
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Mapping
+    from collections.abc import Iterable, Mapping
     from pathlib import Path
 
     from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
@@ -89,6 +90,39 @@ _REPLICA_STATES: Final = {
     "failed": ReplicaState.FAILED,
 }
 _NO_DOMAIN: Final = LocalGuest()
+_UNKNOWN: Final = LocalGuest(DomainState.UNKNOWN)
+_DescriptionKey: TypeAlias = tuple[str, Hashable]  # a guest's UUID, and a value that changes with its description
+
+
+@dataclass(slots=True, kw_only=True)
+class _Daemons:
+    """The replies of this host's daemons."""
+
+    primaries: dict[str, PrimaryStatus | None]  # by UUID; None: it exists, and does not respond
+    is_secondary_unresponsive: bool
+    secondary_ready: bool = False
+    replicas: dict[str, ReplicaStatus] = field(default_factory=dict)  # by UUID
+
+    def engine(self, uuid: str) -> EngineReport | None:
+        if (status := self.primaries.get(uuid)) is None:
+            return EngineReport(state=EngineState.UNRESPONSIVE) if uuid in self.primaries else None
+        if status.state == "handed-over":
+            state = EngineState.HANDED_OVER
+        elif status.peer_lost:
+            state = EngineState.PEER_LOST
+        else:
+            state = EngineState.PROTECTED if status.state == "protected" else EngineState.SYNCING
+        return EngineReport(state=state, term=status.term)
+
+    def replica(self, uuid: str) -> ReplicaReport | None:
+        status = self.replicas.get(uuid)
+        if status is None or status.state not in _REPLICA_STATES:
+            return None
+        return ReplicaReport(state=_REPLICA_STATES[status.state], term=status.term, handover=status.handover)
+
+    def disk_bytes(self, uuid: str) -> int | None:
+        status = self.primaries.get(uuid)
+        return status.disks.bytes if status and status.disks else None
 
 
 class LocalHost:
@@ -131,15 +165,13 @@ class LocalHost:
         self._statuses: Probes[DaemonEntry, PrimaryStatus | SecondaryStatus] = Probes(
             STATUS_TIMEOUT * timeout_factor, wake
         )
-        self._lookups: Probes[tuple[str, Hashable], DomainInfo] = Probes(0, wake)
-        self._descriptions: dict[tuple[str, Hashable], DomainInfo] = {}
+        self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
+        self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
         self._starting = threading.Lock()  # protects the next one
         self._secondary_started: float | None = None  # monotonic s; None: it has been seen to run since
         self._preparing = threading.Lock()  # protects the next one, and the volumes
-        self._prepared: dict[
-            str, tuple[float, DomainInfo, Hashable]
-        ] = {}  # by UUID: time, guest and volumes of a check
+        self._prepared: dict[str, tuple[float, DomainInfo, Hashable]] = {}  # by UUID: the last passed check
 
     # ------------------------------------------------------------ observing
 
@@ -152,47 +184,49 @@ class LocalHost:
         exits. So the daemons are queried first, then the domains, then the records.
         """
         with self._observing:
-            uuids = {*state.guests, *self.records.uuids()}
-            started = {uuid for uuid in uuids if self._services.exists(Service(uuid))}
-            has_secondary = self._services.exists(SECONDARY)
-            entries = registry.running(self._run_dir)
-            statuses = self._statuses.run({entry: partial(_status_of, entry) for entry in entries})
-            primaries = {entry.id: statuses[entry] for entry in entries if entry.role == "primary"}
-            secondary = next((statuses[entry] for entry in entries if entry.role == "secondary"), None)
-            has_secondary |= any(entry.role == "secondary" for entry in entries)
-            replicas = (
-                {each.uuid: each for each in secondary.domains} if isinstance(secondary, SecondaryStatus) else None
-            )
+            uuids = sorted({*state.guests, *self.records.uuids()})
+            daemons = self._query_daemons(uuids)
             domains, free_memory = self._query_hypervisor()
-
             guests: dict[str, GuestReport] = {}
-            wanted: dict[tuple[str, Hashable], DomainInfo] = {}
-            for uuid in sorted(uuids):
-                domain = LocalGuest(DomainState.UNKNOWN) if domains is None else domains.get(uuid, _NO_DOMAIN)
-                status = primaries.get(uuid)
-                engine = _engine_report(status) if uuid in primaries or uuid in started else None
-                replica = _replica_report(replicas.get(uuid)) if replicas is not None else None
-                report = self._guest_report(uuid, domain, engine, replica)
-                has_part = report != GuestReport(domain=report.domain) or (
-                    domains and report.domain is not DomainState.ABSENT
-                )
-                if not (report.stored or (uuid in state.guests and has_part)):
+            wanted: dict[_DescriptionKey, DomainInfo] = {}
+            for uuid in uuids:
+                domain = _UNKNOWN if domains is None else domains.get(uuid, _NO_DOMAIN)
+                report = self._guest_report(uuid, domain, daemons.engine(uuid), daemons.replica(uuid))
+                if not (report.stored or (uuid in state.guests and report != GuestReport())):
                     continue
-                if has_secondary and replicas is None:
+                if daemons.is_secondary_unresponsive:
                     report = replace(report, replica=ReplicaReport(state=ReplicaState.UNRESPONSIVE))
                 if report.stored and report.stored.is_owner and domain.info and domain.state is DomainState.RUNNING:
-                    size = status.disks.bytes if isinstance(status, PrimaryStatus) and status.disks else None
-                    wanted[uuid, (identity_of(domain.info), report.stored.record.term, size)] = domain.info
+                    wanted[uuid, (identity_of(domain.info), report.stored.record.term, daemons.disk_bytes(uuid))] = (
+                        domain.info
+                    )
                 guests[uuid] = report
             for (uuid, _), info in self._describe(wanted).items():
                 guests[uuid] = replace(guests[uuid], info=info)
-        ready = isinstance(secondary, SecondaryStatus) and not secondary.stopping and self._has_own_secondary(entries)
         return HostReport(
             version=checkpointd.__version__,
-            secondary_ready=ready,
+            secondary_ready=daemons.secondary_ready,
             free_memory=free_memory // MEMORY_STEP * MEMORY_STEP,
             guests=guests,
         )
+
+    def _query_daemons(self, uuids: Iterable[str]) -> _Daemons:
+        # The services come before the registrations, which a starting daemon does not have yet.
+        found = _Daemons(
+            primaries=dict.fromkeys(uuid for uuid in uuids if self._services.exists(Service(uuid))),
+            is_secondary_unresponsive=self._services.exists(SECONDARY),
+        )
+        queries = {entry: partial(_status_of, entry) for entry in registry.running(self._run_dir)}
+        for entry, status in self._statuses.run(queries).items():
+            if isinstance(status, SecondaryStatus):
+                found.is_secondary_unresponsive = False
+                found.secondary_ready = self._is_own(entry) and not status.stopping
+                found.replicas = {each.uuid: each for each in status.domains}
+            elif entry.role == "secondary":
+                found.is_secondary_unresponsive = True
+            elif entry.role == "primary":
+                found.primaries[entry.id] = status
+        return found
 
     def _query_hypervisor(self) -> tuple[dict[str, LocalGuest] | None, int]:
         """Return the local guests and the free memory; None and 0 if the hypervisor does not respond."""
@@ -230,7 +264,7 @@ class LocalHost:
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
 
-    def _describe(self, wanted: Mapping[tuple[str, Hashable], DomainInfo]) -> dict[tuple[str, Hashable], DomainInfo]:
+    def _describe(self, wanted: Mapping[_DescriptionKey, DomainInfo]) -> dict[_DescriptionKey, DomainInfo]:
         """Return the full descriptions of these domains, as far as they are known yet. On Xen each takes a process, so
         it is read in the background, and again only when its key changes.
         """
@@ -260,7 +294,7 @@ class LocalHost:
     def _ensure_secondary(self) -> Problem | None:
         if entry := self._daemon(SECONDARY):
             self._secondary_started = None
-            if self._has_own_secondary([entry]):
+            if self._is_own(entry):
                 return None
             return Problem(
                 "foreign-secondary",
@@ -280,8 +314,12 @@ class LocalHost:
             self._services.start(SECONDARY, self._secondary_options())
         return problem
 
-    def _has_own_secondary(self, entries: Iterable[DaemonEntry]) -> bool:
-        return any((entry.role, entry.id) == ("secondary", str(self._host.control_port)) for entry in entries)
+    def stop_secondary(self) -> None:
+        """Have the secondary exit, once this host has left the cluster. Does not wait. Raises DaemonError."""
+        self._services.stop(SECONDARY)
+
+    def _is_own(self, secondary: DaemonEntry) -> bool:
+        return secondary.id == str(self._host.control_port)
 
     def _secondary_options(self) -> dict[str, str]:
         host = self._host
@@ -339,6 +377,8 @@ class LocalHost:
                 address = PeerAddress(peer.address, peer.control_port, peer.key, peer.bulk_port) if peer else None
                 permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address)
             case a.Unmanage():
+                if self.records.load(uuid).cluster:
+                    self._services.stop(Service(uuid))  # there is no engine, but its options may be left
                 permits.unmanage(self.records, self._run_dir, uuid)
             case a.StartEngine(spec=spec):
                 self._start_engine(uuid, spec)
@@ -578,21 +618,3 @@ def _status_of(entry: DaemonEntry) -> PrimaryStatus | SecondaryStatus | None:
                 return codec.decode(PrimaryStatus, reply, lenient=True)
             return codec.decode(SecondaryStatus, reply, lenient=True)
     return None
-
-
-def _engine_report(status: PrimaryStatus | SecondaryStatus | None) -> EngineReport:
-    if not isinstance(status, PrimaryStatus):
-        return EngineReport(state=EngineState.UNRESPONSIVE)
-    if status.state == "handed-over":
-        state = EngineState.HANDED_OVER
-    elif status.peer_lost:
-        state = EngineState.PEER_LOST
-    else:
-        state = EngineState.PROTECTED if status.state == "protected" else EngineState.SYNCING
-    return EngineReport(state=state, term=status.term)
-
-
-def _replica_report(status: ReplicaStatus | None) -> ReplicaReport | None:
-    if status is None or status.state not in _REPLICA_STATES:
-        return None
-    return ReplicaReport(state=_REPLICA_STATES[status.state], term=status.term, handover=status.handover)

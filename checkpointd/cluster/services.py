@@ -8,7 +8,9 @@ override the configuration file.
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +20,7 @@ from checkpointd.daemon import paths
 from checkpointd.daemon.options import ENVIRONMENT_PREFIX
 from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError
-from checkpointd.util.proc import HostIdentity, identify, is_alive, kill_and_wait
+from checkpointd.util.proc import HostIdentity, identify, is_alive, kill, kill_and_wait
 from checkpointd.util.spawn import last_message, module_command, start_detached
 
 if TYPE_CHECKING:
@@ -26,7 +28,8 @@ if TYPE_CHECKING:
 
 AGENT_UNIT: Final = "checkpointd.service"
 KILL_TIMEOUT: Final = 60.0  # s; a killed engine has unmapped a large guest by then, unless the kernel hangs
-SYSTEMCTL_TIMEOUT: Final = 120.0  # s; stopping a primary's unit includes `checkpointd recover`
+STOP_POLL: Final = 0.02  # s; without D-Bus, the end of a unit raises no event
+SYSTEMCTL_TIMEOUT: Final = 60.0  # s; no call waits for a job, but systemd may be busy
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +65,10 @@ class Services(Protocol):
 
     def kill(self, service: Service) -> None:
         """Kill a service without a clean shutdown, and wait for its exit. Idempotent. Raises DaemonError."""
+        ...
+
+    def stop(self, service: Service) -> None:
+        """Ask a service to shut down cleanly, without waiting for it. Idempotent. Raises DaemonError."""
         ...
 
     def last_error(self, service: Service) -> str:
@@ -119,6 +126,10 @@ class ChildServices:
             kill_process(process)
         (self._directory / f"{service.name}.pid").unlink(missing_ok=True)
 
+    def stop(self, service: Service) -> None:
+        if process := self._process(service):
+            kill(process, signal.SIGTERM)
+
     def last_error(self, service: Service) -> str:
         return f"{last_message(self._log(service))} See {self._log(service)}.".lstrip()
 
@@ -162,7 +173,18 @@ class SystemdServices:
         # the automatic restart, and its SIGTERM finds no process.
         with suppress(DaemonError):  # the unit has no main process
             _run("systemctl", "kill", "--kill-who=main", "--signal=SIGKILL", service.unit)
-        _run("systemctl", "stop", service.unit)
+        self.stop(service)
+        deadline = time.monotonic() + KILL_TIMEOUT
+        while self.exists(service):  # until `checkpointd recover` has run
+            if time.monotonic() >= deadline:
+                raise DaemonError(
+                    f"{service.unit} has not stopped within {KILL_TIMEOUT:g} s. Check it with `systemctl status`."
+                )
+            time.sleep(STOP_POLL)
+
+    def stop(self, service: Service) -> None:
+        # The job is not awaited: while the host shuts down, it is ordered after the agent's own exit.
+        _run("systemctl", "stop", "--no-block", service.unit)
         (self._directory / f"{service.name}.env").unlink(missing_ok=True)
 
     def last_error(self, service: Service) -> str:

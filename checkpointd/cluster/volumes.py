@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 @contextmanager
 def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, *, overwrite: bool) -> Iterator[None]:
     """Make sure that each disk of a guest has a volume to which the secondary may write. If this or the `with` block
-    raises, the volumes and the record are as before. Raises VolumeError and StateError.
+    raises, the volumes and the record are as before. Raises VolumeError, OwnershipError and StateError.
 
     `overwrite`: also take volumes with unknown data. Another guest's volume is never taken, and the secondary still
     checks the generations of this guest's own.
@@ -43,6 +43,11 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, 
             missing[disk] = path
         elif taken := _take(records, before, info, disk, path, overwrite=overwrite, named=hypervisor.creates_volumes):
             new.append(taken)
+    if (new or missing) and before.cluster and before.cluster.is_owner:
+        raise OwnershipError(
+            f"This host owns {info.name} by its own record, so no volume was changed. Its agent adopts a later record "
+            "by itself. See `checkpointd status`."
+        )
     with ExitStack() as undo:
         renames = {}
         for disk, path in missing.items():
@@ -118,7 +123,7 @@ def purge(records: OwnershipStore, uuid: str) -> list[str]:
         replicas = [each for each in record.volumes if each.content in (*REPLICAS, VolumeContent.DISCARDED)]
         if not replicas:
             return record
-        if record.owner is not Side.PEER or (record.cluster and record.cluster.record.owner == record.cluster.host):
+        if record.owner is not Side.PEER or (record.cluster and record.cluster.is_owner):
             raise OwnershipError(
                 f"This host may have the only copy of {record.display_name}, so its volumes were kept. See "
                 "`checkpointd disk list`."

@@ -150,13 +150,15 @@ def identify(pid: int | None = None, control: str = "") -> HostIdentity:
     return HostIdentity(boot_id(), pid, started, control)
 
 
-def kill(identity: HostIdentity) -> None:
-    """Send SIGKILL to the process that `identity` names, if it exists. A later process with its pid is not affected."""
+def kill(identity: HostIdentity, number: int = signal.SIGKILL) -> None:
+    """Send a signal to the process that `identity` names, if it exists. A later process with its pid is not
+    affected.
+    """
     pidfd = open_pidfd(identity) if identity.boot_id == boot_id() and proc_shows_own_namespace() else None
     if pidfd is None:
         return
     try:
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        signal.pidfd_send_signal(pidfd, number)
     except ProcessLookupError:
         pass  # the process has ended meanwhile
     finally:

@@ -204,7 +204,8 @@ class XenHypervisor:
         """See Hypervisor. xl's monitor process takes no action for a domain that is destroyed."""
         guest = self.guests().get(uuid)
         if guest is not None and guest.info is not None:
-            lifecycle.run(("xl", "destroy", str(guest.info.domid)))
+            # Not as a unit: systemd starts none while the host shuts down, which is when it is drained.
+            lifecycle.run(("xl", "destroy", str(guest.info.domid)), unit=False)
         self.clear_end(uuid)
 
     def boot(self, info: DomainInfo, state_dir: Path) -> None:

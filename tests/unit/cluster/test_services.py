@@ -70,7 +70,7 @@ def test_kill_spares_supervisor_and_cancels_restart(services: SystemdServices, t
     services.kill(PRIMARY)
     assert (tmp_path / "calls").read_text().splitlines()[1:] == [
         f"kill --kill-who=main --signal=SIGKILL {PRIMARY.unit}",
-        f"stop {PRIMARY.unit}",
+        f"stop --no-block {PRIMARY.unit}",  # at shutdown, the job waits for the agent
     ]
     assert not services.exists(PRIMARY)
     assert not list((tmp_path / "run/checkpointd/services").iterdir()), "a later pair must not get these options"
