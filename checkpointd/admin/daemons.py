@@ -106,7 +106,8 @@ def explain_empty(run_dir: Path, guests: Sequence[str]) -> None:
     """Raise an error if an empty status would mislead: daemons run with another run directory (DaemonError), or none
     of `guests` is known (NoSuchDomainError).
     """
-    if not registry.running(run_dir) and (others := registry.elsewhere()):
+    is_empty = not registry.running(run_dir)
+    if is_empty and (others := [other for other in registry.elsewhere() if other.role != "agent"]):
         found = ", ".join(f"{other.role} (pid {other.pid}, user {other.user})" for other in others)
         raise DaemonError(
             f"No daemon is registered in {run_dir}, but these are running: {found}. Run this command as their user or "

@@ -24,6 +24,7 @@ from checkpointd import __version__
 from checkpointd.admin import daemons
 from checkpointd.cli import arguments
 from checkpointd.daemon import history, paths, registry
+from checkpointd.daemon.control import send_command
 from checkpointd.daemon.units import format_size
 from checkpointd.util import codec
 from checkpointd.util.proc import is_trusted
@@ -244,6 +245,13 @@ def status(host: HostPaths) -> str:
     return json.dumps(codec.encode(daemons.host_overview(host.run_dir, host.state_dir)), indent=1)
 
 
+def cluster(host: HostPaths) -> str:
+    """Return the membership and the agent's view. The certificates and their keys are not read."""
+    entry = registry.agent(host.run_dir)
+    view = json.dumps(send_command(entry, "status"), indent=1) if entry else "not running"
+    return "\n".join([*_texts(host.state_dir, ["cluster/membership.json"]), f"agent: {view}"]) + "\n"
+
+
 def events(host: HostPaths) -> str:
     return "".join(json.dumps(asdict(change)) + "\n" for change in history.read(host.state_dir))
 
@@ -271,7 +279,7 @@ def _listed(path: Path) -> str:
 
 def logs(host: HostPaths) -> str:
     return run_program(
-        "journalctl", "--no-pager", "--output=short-iso-precise", f"--since={LOGS_SINCE}", "--unit=checkpointd-*"
+        "journalctl", "--no-pager", "--output=short-iso-precise", f"--since={LOGS_SINCE}", "--unit=checkpointd*"
     )
 
 
@@ -305,6 +313,7 @@ PARTS: Final[dict[str, tuple[str, Callable[[HostPaths], str]]]] = {
     "config.txt": ("the daemons' options; commands without their arguments", configuration),
     "processes.txt": ("running daemons, and the wait channels of their threads", processes),
     "status.json": ("the output of `checkpointd status --json`", status),
+    "cluster.txt": ("this host's membership of a cluster, and the reports of all hosts", cluster),
     "history.txt": ("the events of `checkpointd history`", events),
     "failures.txt": ("crash reports", failures),
     "records.txt": ("ownership records; names and sizes of the daemons' files", records),

@@ -41,7 +41,7 @@ COMMANDS = {
     "recover": "resume a guest that a crashed primary left suspended",
     "disk": "list, assign and manage the volumes of guests",
     "keys": "manage the keys with which hosts authenticate each other",
-    "exporter": "serve the metrics of all daemons on this host at one address",
+    "agent": "run this host's part of the cluster, and serve the metrics of its daemons",
     "diagnose": "collect the data for a bug report, with secrets redacted",
     "save": "save a running guest to a file",
     "stream": "show, verify and copy files in Xen's migration stream format",

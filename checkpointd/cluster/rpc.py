@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-AGENT_PORT: Final = 10949
 TIMEOUT: Final = 5.0  # s; the default wait for a reply, which allows for an overloaded host
 MESSAGE_MAX: Final = 16 << 20  # bytes; the specs of a thousand guests take a few MiB
 CALLS_MAX: Final = 64  # slow handlers that may run at a time; each takes a thread

@@ -8,6 +8,7 @@ value within them is sensible.
 
 from __future__ import annotations
 
+import argparse
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar
 
@@ -24,6 +25,7 @@ from checkpointd.daemon.options import (
     endpoint,
     host,
     integer,
+    load,
     name_of,
     percentage,
     rows,
@@ -40,8 +42,9 @@ if TYPE_CHECKING:
 
 CONTROL_PORT = 10946
 BULK_PORT = 10947
-EXPORTER_PORT = 10948
+AGENT_METRICS_PORT = 10948
 SECONDARY_METRICS_PORT = 10949
+AGENT_PORT = 10950
 PRIMARY_METRICS_BASE = 11000  # + domid: a stable port keeps Prometheus's instance label stable
 LAST_DOMID = 0x7FEF  # DOMID_FIRST_RESERVED - 1 (xen/include/public/xen.h)
 
@@ -61,28 +64,40 @@ class DaemonOptions:
     """Options of every daemon."""
 
     run_dir: Path = setting(directory(), paths.default_run_dir, "directory for sockets and the list of running daemons")
+    no_metrics: bool = setting(switch(), "no", "disable the HTTP server for metrics and health probes")
+    state_dir: Path = setting(
+        directory(), paths.default_state_dir, "directory for keys and ownership records; must survive a reboot"
+    )
     log_level: str = setting(choice("debug", "info", "warning", "error"), "info", "minimum level logged to stderr")
     log_format: str = setting(choice("text", "json"), "text", "format of log lines")
     config: Path | None = setting(
         directory(),
         "",
-        "TOML file with the tables [primary], [secondary] and [exporter]; by default /etc/checkpointd.toml, if present",
+        "TOML file with the tables [primary], [secondary] and [agent]; by default /etc/checkpointd.toml, if present",
     )
 
     @classmethod
     def names_of_all_roles(cls) -> set[str]:
-        roles = (PrimaryOptions, SecondaryOptions, ExporterOptions)
+        roles = (PrimaryOptions, SecondaryOptions, AgentOptions)
         return {name for role in roles for name in rows(role)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ExporterOptions(DaemonOptions):
-    """Options of the exporter, which serves the metrics of all daemons on a host."""
+class AgentOptions(DaemonOptions):
+    """Options of the agent. It starts the daemons with the options of their own tables."""
 
-    role: ClassVar[str] = "exporter"
+    role: ClassVar[str] = "agent"
     first: ClassVar[tuple[str, ...]] = ("metrics", "config")
 
-    metrics: ListenAddress = setting(address(auto=False), f"127.0.0.1:{EXPORTER_PORT}", "address and port of /metrics")
+    metrics: ListenAddress = setting(
+        address(auto=False), f"127.0.0.1:{AGENT_METRICS_PORT}", "address and port of /metrics"
+    )
+    timeout_factor: int = setting(
+        integer(1, 100),
+        "1",
+        "multiplies the timeouts of the agent and of the cluster's commands, for very slow hosts. peer-timeout is "
+        "not affected",
+    )
 
     def contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
         yield from ()
@@ -96,10 +111,6 @@ class CommonOptions(DaemonOptions):
         choice("auto", "embedded", "xen"), "auto", "hypervisor backend; auto: xen on a Xen host, otherwise embedded"
     )
     unsafe_untested_xen: bool = setting(switch(), "no", "allow a Xen version that this release was not tested with")
-    no_metrics: bool = setting(switch(), "no", "disable the HTTP server for metrics and health probes")
-    state_dir: Path = setting(
-        directory(), paths.default_state_dir, "directory for keys and ownership records; must survive a reboot"
-    )
     fence_timeout: int = setting(duration("100ms", "10m"), "5s", "how long fencing the peer's host may take")
 
     @property
@@ -384,3 +395,8 @@ class SecondaryOptions(CommonOptions):
             yield ("fence_check", "fence_command"), "--fence-check requires --fence-command"
         if (self.replica_storage == "disk") != (self.replica_dir is not None):
             yield ("replica_storage", "replica_dir"), "--replica-storage disk and --replica-dir require each other"
+
+
+def timeout_factor() -> int:
+    """Return this host's timeout-factor, for a command that waits for agents or etcd. Raises UsageError."""
+    return load(AgentOptions, argparse.Namespace()).timeout_factor

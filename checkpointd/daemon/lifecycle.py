@@ -1,4 +1,4 @@
-"""Startup and shutdown steps that both daemons share."""
+"""Startup and shutdown steps that the daemons share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from checkpointd.daemon.registry import Registration
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.daemon.config import CommonOptions
+    from checkpointd.daemon.config import DaemonOptions
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ def stop_on_signal(consequence: str) -> Iterator[StopRequest]:
 
 def serve(
     stack: ExitStack,
-    options: CommonOptions,
+    options: DaemonOptions,
     ident: str,
     address: tuple[str, int],
     *,
@@ -60,7 +60,7 @@ def serve(
     """Accept commands, serve HTTP, and list this daemon in the run directory, until `stack` ends.
 
     HTTP is optional, and any local user can take its port. If `address` is unavailable, serve on a free port of the
-    same host; if that fails too, run without HTTP. The exporter reads the metrics through the control socket anyway.
+    same host; if that fails too, run without HTTP. The agent reads the metrics through the control socket anyway.
     """
     url = None
     for port in () if options.no_metrics else dict.fromkeys((address[1], 0)):

@@ -23,7 +23,6 @@ from prometheus_client import (
     Summary,
     generate_latest,
 )
-from prometheus_client.core import GaugeMetricFamily
 
 from checkpointd import __version__
 from checkpointd.daemon.status import INACTIVE_STATES, PROTECTED_STATES, ReplicaDiskStatus, ScrubStatus
@@ -222,42 +221,6 @@ FAILOVER_REASONS = ("peer-timeout", "engine-lost")
 FENCE_RESULTS = ("fenced", "failed")
 MAPPING_EVENTS = ("hits", "misses", "evicted", "invalidated")
 PAGE_KINDS = ("data", "zero", "unpopulated", "unchanged")
-
-
-class ExporterMetrics(Metrics):
-    """The exporter's own metrics: unresponsive daemons, and guests whose primary has left their output blocked."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.describe_process()
-        self._up: dict[tuple[str, str], bool] = {}
-        self.blocked_guests: Callable[[], list[tuple[str, str]]] = list  # name and UUID; called at each scrape
-        self.registry.register(self)
-
-    def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
-        return {"role": "exporter", **labels}
-
-    def answered(self, daemons: dict[tuple[str, str], bool]) -> None:
-        """Record which daemons, by role and id, responded to the last query."""
-        self._up = daemons
-
-    def collect(self) -> Iterator[Metric]:
-        family = GaugeMetricFamily(
-            "checkpointd_daemon_up",
-            "1 if the daemon returned its metrics, 0 if it is running but unresponsive.",
-            labels=["role", "id"],
-        )
-        for daemon, up in self._up.items():
-            family.add_metric(daemon, up)
-        yield family
-        family = GaugeMetricFamily(
-            "checkpointd_output_blocked",
-            "1 if the guest's primary has exited and left its network output blocked.",
-            labels=["domain", "uuid"],
-        )
-        for guest in self.blocked_guests():
-            family.add_metric(guest, 1)
-        yield family
 
 
 class PrimaryMetrics(GuestMetrics):

@@ -32,7 +32,7 @@ ENVIRONMENT_PREFIX = "CHECKPOINTD_"
 # of fence commands. TEST_PREFIXES: variables of the test suite.
 NON_OPTIONS = ("FAULTS", "STRICT", "SIMD", "FENCE_UUID", "FENCE_NAME", "FENCE_DOMID", "FENCE_HOST", "FENCE_BOOT_ID")
 TEST_PREFIXES = ("LAB_", "CAMPAIGN_")
-TABLES = ("primary", "secondary", "exporter")  # of the file; each role reads its own table
+TABLES = ("primary", "secondary", "agent")  # of the file; each role reads its own table
 PORT_LIMIT = 65535
 # A paragraph in each daemon's --help.
 SOURCES = """\

@@ -27,7 +27,7 @@ _LARGEST = 65536  # bytes; a longer file is not an entry
 class DaemonEntry:
     """The registration of one daemon."""
 
-    role: str  # `primary` or `secondary`
+    role: str  # `primary`, `secondary` or `agent`
     id: str  # unique within the role: the guest's UUID, or the control port
     pid: int  # its process ID
     start_time: int  # when the process started, in clock ticks since boot (field 22 of /proc/PID/stat)
@@ -59,7 +59,18 @@ class Registration(Closing):
 
 
 def running(run_dir: Path) -> list[DaemonEntry]:
-    """Return the entries of all running daemons, sorted by role and id. Raises DaemonError if they cannot be read."""
+    """Return the running primaries and secondaries, sorted by role and id. Raises DaemonError if they cannot be
+    read.
+    """
+    return [entry for entry in _running(run_dir) if entry.role != "agent"]
+
+
+def agent(run_dir: Path) -> DaemonEntry | None:
+    """Return the running agent, or None. Raises DaemonError."""
+    return next((entry for entry in _running(run_dir) if entry.role == "agent"), None)
+
+
+def _running(run_dir: Path) -> list[DaemonEntry]:
     directory = run_dir / "daemons"
     try:
         names = sorted(os.listdir(directory))
@@ -93,7 +104,7 @@ class DaemonProcess:
 
 
 def elsewhere(proc: Path = Path("/proc")) -> list[DaemonProcess]:
-    """Return the primaries and secondaries in /proc that root or this user runs, whatever run directory they use."""
+    """Return the daemons in /proc that root or this user runs, whatever run directory they use."""
     found = []
     for entry in proc.iterdir():
         if not entry.name.isdecimal():
@@ -108,15 +119,15 @@ def elsewhere(proc: Path = Path("/proc")) -> list[DaemonProcess]:
 
 
 def _role_of(words: list[str]) -> str | None:
-    """Return the role in the command line python [-P] [-m] checkpointd[.cli.main] ROLE ..., or None if it is neither a
-    primary nor a secondary.
+    """Return the role in the command line python [-P] [-m] checkpointd[.cli.main] ROLE ..., or None if it is not a
+    daemon.
     """
     if not Path(words[0]).name.startswith("py"):
         return None
     for word, role in pairwise(words[1:]):
         if not word.startswith("-"):
             is_checkpointd = word == "checkpointd.cli.main" or Path(word).name == "checkpointd"
-            return role if is_checkpointd and role in ("primary", "secondary") else None
+            return role if is_checkpointd and role in ("primary", "secondary", "agent") else None
     return None
 
 

@@ -194,7 +194,7 @@ class LockedError(StateError):
     def __init__(self, path: Path, holder: str) -> None:
         super().__init__(
             f"{path.parents[1]} is in use by another checkpointd (pid {holder}). Stop that process first. "
-            "One secondary serves any number of guests."
+            "One secondary and one agent serve any number of guests."
         )
         self.holder = holder
 
@@ -202,9 +202,9 @@ class LockedError(StateError):
 class DaemonLock(Closing):
     """Keeps a second daemon of the same kind from using a state directory, until close() or the end of the process."""
 
-    def __init__(self, state_dir: Path, uuid: str | None = None) -> None:
-        """`uuid`: the guest of a primary; None: the secondary. Raises LockedError, StateError."""
-        path = _lock_path(state_dir, uuid)
+    def __init__(self, state_dir: Path, uuid: str | None = None, *, agent: bool = False) -> None:
+        """`uuid`: the guest of a primary; None: the secondary, or the `agent`. Raises LockedError, StateError."""
+        path = state_dir / "locks" / "agent" if agent else _lock_path(state_dir, uuid)
         try:
             make_directory(path.parent)
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

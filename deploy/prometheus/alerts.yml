@@ -1,5 +1,5 @@
 # Alerts on symptoms, per guest. They remain valid across guest reboots and failovers.
-# The job that scrapes `checkpointd exporter` on both hosts must be named `checkpointd`.
+# The job that scrapes `checkpointd agent` on both hosts must be named `checkpointd`.
 # To validate this file: promtool check rules alerts.yml
 groups:
   - name: checkpointd
@@ -45,7 +45,7 @@ groups:
             guest's host.
 
       - alert: CheckpointdOutputBlocked
-        # Reported by the exporter, because the primary has exited. The minute allows for a restart.
+        # Reported by the agent, because the primary has exited. The minute allows for a restart.
         expr: >-
           max by (domain, uuid) (checkpointd_output_blocked) == 1 unless on (uuid) checkpointd_state{role="primary"}
           unless on (uuid) checkpointd_cluster_guest_state
@@ -224,16 +224,16 @@ groups:
             Its metrics are missing, so its other alerts cannot fire. Read its log, and run `checkpointd status` on that
             host.
 
-      - alert: CheckpointdExporterDown
+      - alert: CheckpointdAgentDown
         expr: up{job="checkpointd"} == 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#exporter-is-down"
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#agent-is-down"
           summary: "Prometheus cannot scrape {{ $labels.instance }}"
           description: >-
             No other alert can fire for this host. If its guests have failed over, it was fenced: leave it off for now.
-            Otherwise run `systemctl status checkpointd-exporter` there.
+            Otherwise run `systemctl status checkpointd` there.
 
       - alert: CheckpointdSlowFailover
         expr: >-

@@ -24,7 +24,7 @@ GUESTS = ("shop", "mail")
 CLIENTS = 2  # per guest
 THINK = 0.02  # s between a reply and the client's next request
 # The alerts that a failover must raise, with their deadlines in s. No other alert may fire.
-EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdExporterDown": 330}
+EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdAgentDown": 330}
 # Panels that are empty on a healthy system, and after the loss of the primaries.
 NOT_PROTECTED = "Unprotected for"
 OF_A_CLUSTER = {panel["title"] for panel in DASHBOARD["panels"] if "checkpointd_cluster_" in json.dumps(panel)}

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from checkpointd.admin.daemons import blocked_guests
+from checkpointd.cluster.metrics import AgentMetrics
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
-from checkpointd.daemon.metrics import ExporterMetrics
 from checkpointd.demo.proof import prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.base import DomainInfo
@@ -227,9 +227,9 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
     assert "may fail over to it" in refused.stderr
     secondary.kill()
     assert site.view().buffering
-    own = ExporterMetrics()
+    own = AgentMetrics()
     own.blocked_guests = lambda: [(g.domain, g.uuid) for g in blocked_guests(site.rig.run_dir)]
-    sample = f'checkpointd_output_blocked{{domain="{site.info.name}",role="exporter",uuid="{site.info.uuid}"}} 1.0'
+    sample = f'checkpointd_output_blocked{{domain="{site.info.name}",role="agent",uuid="{site.info.uuid}"}} 1.0'
     assert sample in own.text()
     assert "unprotected" in site.checkpointd(*standalone).stdout
     assert sample not in own.text()

@@ -74,7 +74,7 @@ def _run(where: Path, *command: str) -> None:
 
 
 class Prometheus(Closing):
-    """Scrapes `hosts` (exporter addresses by host name) until it is closed."""
+    """Scrapes `hosts` (agent addresses by host name) until it is closed."""
 
     def __init__(self, directory: Path, hosts: Mapping[str, str], scrape: int) -> None:
         """`scrape`: s between two scrapes, and between two evaluations of the rules."""

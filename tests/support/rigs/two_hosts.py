@@ -14,7 +14,7 @@ FIRST = 4  # domid of the first guest
 
 
 class TwoHosts(Closing):
-    """Host a replicates its guests to host b. Prometheus scrapes only their exporters."""
+    """Host a replicates its guests to host b. Prometheus scrapes only their agents."""
 
     def __init__(self, directory: Path, guests: tuple[str, ...], *, scrape: int) -> None:
         """`scrape`: see Prometheus."""
@@ -26,9 +26,9 @@ class TwoHosts(Closing):
             # Both run on one machine, so they share a key pair.
             self._b.environment["CHECKPOINTD_STATE_DIR"] = self._a.environment["CHECKPOINTD_STATE_DIR"]
             self._a.ports = self._b.ports
-            exporters = {"a": free_port(), "b": free_port()}
-            _exporter(self._a, exporters["a"])
-            _exporter(self._b, exporters["b"])
+            agents = {"a": free_port(), "b": free_port()}
+            _agent(self._a, agents["a"])
+            _agent(self._b, agents["b"])
             self._b.secondary().ready()
             self.addresses = {name: f"127.0.0.1:{Rig.udp_port()}" for name in guests}
             engines = []
@@ -37,7 +37,7 @@ class TwoHosts(Closing):
                 engines.append(self._a.primary(domid))
             for engine in engines:
                 engine.state("protected")
-            hosts = {name: f"127.0.0.1:{port}" for name, port in exporters.items()}
+            hosts = {name: f"127.0.0.1:{port}" for name, port in agents.items()}
             self.prometheus = stack.enter_context(Prometheus(directory / "prometheus", hosts, scrape))
             self._stack = stack.pop_all()
 
@@ -49,5 +49,5 @@ class TwoHosts(Closing):
         self._stack.close()
 
 
-def _exporter(rig: Rig, port: int) -> None:
-    rig.start("exporter", "exporter", "--metrics", f"127.0.0.1:{port}").ready()
+def _agent(rig: Rig, port: int) -> None:
+    rig.start("agent", "agent", "--metrics", f"127.0.0.1:{port}").ready()

@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.cli import main
 from checkpointd.daemon import options, paths
-from checkpointd.daemon.config import ExporterOptions, PrimaryOptions, SecondaryOptions
+from checkpointd.daemon.config import AgentOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
@@ -20,9 +20,9 @@ DAEMON_OPTIONS: dict[str, Any] = {
     "primary": PrimaryOptions,
     "check": PrimaryOptions,
     "secondary": SecondaryOptions,
-    "exporter": ExporterOptions,
+    "agent": AgentOptions,
 }
-LINES = ["primary --domid 4", "check --domid 4", "secondary", "exporter", "status", "history", "diagnose"]
+LINES = ["primary --domid 4", "check --domid 4", "secondary", "agent", "status", "history", "diagnose"]
 LINES += ["disk list", "disk add backend/vbd/4/51712", "keys show", "recover --domid 4"]
 
 

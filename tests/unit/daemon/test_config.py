@@ -175,7 +175,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     assert expected == [
         "--intreval=3: no such option; did you mean --interval?",
         "CHECKPOINTD_DELTA_CACHEE: no such option; did you mean CHECKPOINTD_DELTA_CACHE?",
-        f"{file}:9: 'primry' is not one of the tables [primary], [secondary], [exporter]",
+        f"{file}:9: 'primry' is not one of the tables [primary], [secondary], [agent]",
         f"{file}:5: interval must be a string in quotes, not 100",
         f"{file}:6: no such option: hart-beat; did you mean heartbeat?",
         f"{file}:8: no-metrics must be true or false, not 'yes'",
@@ -336,7 +336,7 @@ def test_every_option_is_read_somewhere() -> None:
     sources = [path for top in ("checkpointd", "primary", "secondary") for path in (ROOT / top).rglob("*.py")]
     text = "".join(path.read_text(encoding="utf-8") for path in sources if path.name != "config.py")
     names = {name for cls in (PrimaryOptions, SecondaryOptions) for name in options.rows(cls)}
-    assert {name for name in names if not re.search(rf"options\.{name}\b", text)} == {"config"}
+    assert {name for name in names if not re.search(rf"options\.{name}\b", text)} == set()
 
 
 def test_default_ports_do_not_overlap() -> None:

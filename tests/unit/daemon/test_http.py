@@ -239,7 +239,7 @@ def test_unavailable_address_error_has_a_hint(server: HealthServer, daemon: Daem
     for host in ("no such host.invalid", "a..b"):
         with pytest.raises(ListenError, match="Cannot listen on"):
             daemon.serve(host)
-    assert ListenError.exit_code != UsageError.exit_code, "systemd restarts an exporter whose port was taken"
+    assert ListenError.exit_code != UsageError.exit_code, "systemd restarts an agent whose port was taken"
 
 
 def test_ipv6(daemon: Daemon) -> None:

@@ -185,7 +185,7 @@ def test_both_roles_label_a_guest_identically() -> None:
 
 
 def test_every_series_has_identifying_labels(primary: PrimaryMetrics) -> None:
-    """The exporter can then merge the series of several daemons."""
+    """The agent can then merge the series of several daemons."""
     secondary = SecondaryMetrics(STATES)
     secondary.domain(UUID)
     for metrics, whose in ((primary, {"role", "domain", "uuid"}), (secondary, {"role"})):

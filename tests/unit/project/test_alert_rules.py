@@ -105,7 +105,7 @@ def member_healthy(agent: str, *spans: tuple[float, Value]) -> Samples:
 
 
 # The samples of each scenario, and the alerts that must be firing at given minutes. A successful failover also raises
-# Unprotected and ExporterDown, because the guest has no secondary and its old host is off.
+# Unprotected and AgentDown, because the guest has no secondary and its old host is off.
 SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     "healthy": (healthy(20) | pauses(0, 20), {minute: set() for minute in range(20)}),
     "a failover": (
@@ -122,7 +122,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | pauses(5, 15),
         {4.5: set(), 5: {"Failover"}}
         | {minute: {"Failover", "Unprotected"} for minute in (6.5, 7, 8, 9)}
-        | {minute: {"Failover", "Unprotected", "ExporterDown"} for minute in range(10, 16)},
+        | {minute: {"Failover", "Unprotected", "AgentDown"} for minute in range(10, 16)},
     ),
     "a split brain, until one copy is discarded": (
         series("split_brain", SECONDARY, (5, 0), (10, 1), (5, 0)),
@@ -167,12 +167,12 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     ),
     "both daemons die, and output is blocked": (
         states(PRIMARY, (5, "protected"), (10, ""))
-        | series("output_blocked", {**PRIMARY, "role": "exporter"}, (5, None), (10, 1)),
+        | series("output_blocked", {**PRIMARY, "role": "agent"}, (5, None), (10, 1)),
         {5.5: set(), 7: {"OutputBlocked"}},
     ),
     "an engine is restarted, and cannot reach its secondary": (
         states(PRIMARY, (5, "protected"), (0.5, ""), (9.5, "connecting"))
-        | series("output_blocked", {**PRIMARY, "role": "exporter"}, (5, None), (10, 1)),
+        | series("output_blocked", {**PRIMARY, "role": "agent"}, (5, None), (10, 1)),
         {7: {"Unprotected"}},
     ),
     "the fence fails until it is repaired": (

@@ -16,7 +16,8 @@ from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
+from checkpointd.cluster.metrics import AgentMetrics
+from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support.rigs.prometheus import DEPLOY
@@ -125,7 +126,7 @@ def test_panel_queries_use_existing_series_and_states() -> None:
     secondary = SecondaryMetrics(list(SecondaryState))
     secondary.domain("uuid")
     known = set()
-    for metrics in (PrimaryMetrics("kv", "uuid", list(PrimaryState)), secondary, ExporterMetrics()):
+    for metrics in (PrimaryMetrics("kv", "uuid", list(PrimaryState)), secondary, AgentMetrics()):
         for family in metrics.registry.collect():  # a family has no samples until its label values occur
             known |= {family.name, f"{family.name}_total", *(sample.name for sample in family.samples)}
     states = {str(state) for state in (*PrimaryState, *SecondaryState)}

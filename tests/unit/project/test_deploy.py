@@ -7,8 +7,9 @@ import re
 import pytest
 
 from checkpointd.cli.main import exit_codes
+from checkpointd.cluster.metrics import AgentMetrics
 from checkpointd.daemon import config, options
-from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
+from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
@@ -20,7 +21,7 @@ STATES = sorted({str(state) for state in (*PrimaryState, *SecondaryState)})
 def series() -> set[str]:
     secondary = SecondaryMetrics(STATES)
     secondary.domain("uuid")
-    every = (PrimaryMetrics("kv", "uuid", STATES), secondary, ExporterMetrics())
+    every = (PrimaryMetrics("kv", "uuid", STATES), secondary, AgentMetrics())
     registries = [metrics.registry for metrics in every]
     families = [family for registry in registries for family in registry.collect()]
     # Timestamps of events that have not occurred, and counters without label values yet.
@@ -48,7 +49,7 @@ def test_alerts_use_existing_states() -> None:
     [
         ("checkpointd-primary@.service", config.PrimaryOptions),
         ("checkpointd-secondary.service", config.SecondaryOptions),
-        ("checkpointd-exporter.service", config.ExporterOptions),
+        ("checkpointd.service", config.AgentOptions),
     ],
 )
 def test_units_use_existing_options_and_exit_codes(unit: str, cls: type[options.Options]) -> None:

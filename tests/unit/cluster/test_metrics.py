@@ -1,4 +1,4 @@
-"""The exporter merges the metrics of all daemons on a host."""
+"""The agent merges the metrics of all daemons on a host."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from checkpointd.cluster.metrics import AgentMetrics, joined, metrics_of_host
 from checkpointd.daemon.control import ControlServer
-from checkpointd.daemon.exporter import joined, metrics_of_host
-from checkpointd.daemon.metrics import ExporterMetrics, PrimaryMetrics, SecondaryMetrics
+from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.registry import Registration
 
 STATES = ("connecting", "protected")
@@ -54,7 +54,7 @@ def test_unresponsive_daemon_is_reported_down_and_others_are_served(tmp_path: Pa
         entry = Registration(tmp_path, role, ident, domid=None, http=None, control_socket=str(server.path))
         stack.enter_context(entry)
 
-    own = ExporterMetrics()
+    own = AgentMetrics()
     with ExitStack() as stack:
         daemon("primary", "4", PrimaryMetrics("mail", "b", STATES).text)
         daemon("secondary", "10946", Mock(side_effect=ValueError))

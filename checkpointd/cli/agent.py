@@ -1,0 +1,36 @@
+"""checkpointd agent: run this host's part of the cluster, and serve the metrics of its daemons."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from checkpointd.daemon import options
+from checkpointd.daemon.config import AgentOptions
+
+if TYPE_CHECKING:
+    import argparse
+
+DESCRIPTION = """\
+Run this host's part of the cluster: start the secondary and the primaries, fail guests over, and choose their standbys.
+checkpointd.service runs this command. Stopping or restarting it disturbs no guest, but no guest can fail over to this
+host or change its standby meanwhile.
+
+The agent also serves the metrics of all daemons on this host at one address, for Prometheus. On a host of a pair, it
+does nothing else. Run it as the daemons' user or as root.
+
+  checkpointd agent                             for a Prometheus server on this host
+  checkpointd agent --metrics 192.0.2.1:10948   for a remote one; there is no authentication
+
+Dashboards and alert rules are in deploy/grafana and deploy/prometheus of the source tree."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "%(prog)s [--metrics HOST:PORT] [option ...]"
+    options.add_arguments(parser, AgentOptions)
+
+
+def run(args: argparse.Namespace) -> int:
+    parsed = options.load(AgentOptions, args)
+    from checkpointd.cluster.main import run_agent  # imported late, because --help does not need prometheus_client
+
+    return run_agent(parsed)

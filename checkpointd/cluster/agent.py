@@ -1,0 +1,512 @@
+"""The driver of the reconciler: it collects the View, and executes the actions (docs/design/agent.md).
+
+One thread owns all state and never blocks. etcd, this host and each peer are polled by a thread of their own, and each
+action runs in one. They pass their results to the agent's thread as calls in a queue.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import queue
+import select
+import threading
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from checkpointd.cluster import actions as a
+from checkpointd.cluster.etcd_cache import EtcdCache
+from checkpointd.cluster.events import EventLog
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.peer import Peer, digest
+from checkpointd.cluster.poller import Poller
+from checkpointd.cluster.reconciler import Reconciler
+from checkpointd.cluster.reports import HostReport
+from checkpointd.cluster.requests import Requests
+from checkpointd.cluster.rpc import RpcClient, RpcServer
+from checkpointd.cluster.schema import Drain
+from checkpointd.cluster.summary import EtcdSummary, summarize
+from checkpointd.daemon.background import BackgroundCall
+from checkpointd.util import codec
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, problem_of
+from checkpointd.util.problem import Problem
+from checkpointd.util.wake import Wake
+from checkpointd.wire.keys import KeyStore
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from checkpointd.cluster.local_host import LocalHost
+    from checkpointd.cluster.metrics import AgentMetrics
+    from checkpointd.cluster.schema import ClusterState, Host
+    from checkpointd.cluster.store import ClusterStore
+    from checkpointd.cluster.summary import ClusterSummary
+    from checkpointd.daemon.agent_wake import WakeListener
+    from checkpointd.daemon.config import AgentOptions
+    from checkpointd.daemon.history import StateChange
+    from checkpointd.ha.cluster_record import ClusterRecord, HostId
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL: Final = 2.0  # s; bounds the delay after a lost wake-up
+ETCD_RETRY: Final = 0.25  # s between reads without quorum; a failover may be waiting for the end of an election
+PEER_TIMEOUT: Final = 2.0  # s until a peer counts as down; it replies within milliseconds
+PREPARE_TIMEOUT: Final = 60.0  # s for a peer to check a guest and create its volumes
+_STARTED: Final = "agent.started"  # in the run directory: an agent has read etcd since this host booted
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentStatus:
+    """The reply to `status` on the agent's control socket, for `checkpointd diagnose`."""
+
+    quorum: bool = False
+    report: HostReport | None = None
+    peers: dict[str, HostReport] = field(default_factory=dict)  # by name, of the hosts that are up
+    actions: dict[str, str] = field(default_factory=dict)  # in progress, by UUID
+
+
+@dataclass(frozen=True, slots=True)
+class _Published:
+    """The report that other hosts get, prepared once per change."""
+
+    report: HostReport
+    encoded: Any
+    digest: str
+
+
+class Agent(Closing):
+    """The agent of `host`. `state`: the last known content of etcd. `record` adds an event to the history.
+
+    The constructor starts to serve requests, and raises WireError or KeyFileError. Fields that other threads read are
+    replaced, and never modified.
+    """
+
+    def __init__(
+        self,
+        options: AgentOptions,
+        host: Host,
+        state: ClusterState,
+        *,
+        store: ClusterStore,
+        local: LocalHost,
+        metrics: AgentMetrics,
+        record: Callable[[StateChange], None],
+    ) -> None:
+        self._options, self._host = options, host
+        self._store, self._local, self._metrics = store, local, metrics
+        self._events = EventLog(record)
+        self._reconciler = Reconciler()
+        self._keys = KeyStore(options.state_dir / "keys")
+        self._tick = itertools.count(1).__next__  # orders the events of all threads
+        self._inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._stopping = False
+
+        self._cache = EtcdCache(state)
+        self._quorum = False
+        self._read_began = 0  # the tick of the last read
+        self._observed: HostReport | None = None  # None: this host cannot be observed, so nothing is decided
+        self._published: _Published | None = None
+        self._peers: Mapping[HostId, Peer] = {}
+        self._reports: Mapping[HostId, HostReport] = {}
+        self._running: Mapping[str, a.Action] = {}  # by UUID
+        self._unobserved: dict[str, int] = {}  # by UUID: the tick of a completion that no observation has followed
+        self._unconfirmed: dict[a.Action, int] = {}  # see _confirmed()
+        self._errors: dict[str, str] = {}  # see _log_once()
+        self._trusted: Mapping[HostId, Host] | None = None  # the hosts whose keys are in the key directory
+
+        self._etcd = Poller("etcd", self._read, self._fail)
+        self._observer = Poller("observer", self._observe, self._fail)
+        self._secondary = BackgroundCall("secondary")
+        keys = self._keys.own()
+        if keys.public.decode() != host.key:
+            raise KeyFileError(
+                f"The key in {self._keys.directory} is not the one with which {host.name} has joined the cluster. "
+                f"Restore it, or run `checkpointd cluster remove {host.name}` on another host and join again."
+            )
+        fast: dict[str, Callable[..., Any]] = {"report": self._report, "wake": self._wake}
+        slow = Requests(options, local, lambda: self._cache.state).handlers()
+        with ExitStack() as stack:
+            self._signal = Wake()
+            stack.callback(self._signal.close)
+            self._client = stack.enter_context(RpcClient(keys))
+            self._server = stack.enter_context(
+                RpcServer(fast | slow, keys, host.address, host.agent_port, fast=fast, on_fatal=self._fail)
+            )
+            self._stack = stack.pop_all()
+
+    def close(self) -> None:
+        """Stop polling and serving. Running actions are not waited for, because each may be interrupted."""
+        for poller in (self._etcd, self._observer, *(peer.poller for peer in self._peers.values())):
+            poller.stop()
+        self._stack.close()
+
+    # ------------------------------------------------------------ for any thread
+
+    def stop(self) -> None:
+        """Make run() return."""
+        self._stopping = True
+        self._signal.set()
+
+    def status(self) -> AgentStatus:
+        hosts = self._cache.state.hosts
+        return AgentStatus(
+            quorum=self._quorum,
+            report=self._published.report if self._published else None,
+            peers={hosts[host].name: report for host, report in self._reports.items() if host in hosts},
+            actions={uuid: type(action).__name__ for uuid, action in self._running.items()},
+        )
+
+    def summary(self) -> ClusterSummary:
+        """Summarize the cluster from the last polls."""
+        own = {self._host.id: self._published.report} if self._published else {}
+        return summarize(self._cache.state, {**self._reports, **own}, EtcdSummary(quorum=self._quorum))
+
+    def _report(self, known: str = "") -> Any:
+        published = self._published
+        if published is None:
+            raise ClusterError(f"The agent of {self._host.name} has no report of its host. If this lasts, see its log.")
+        return None if known == published.digest else published.encoded
+
+    def _wake(self, caller: str = "") -> None:
+        """Handle a wake-up. `caller`: the ID of the agent whose report has changed; "": a command has changed etcd."""
+        self._etcd.wake()
+        if not caller:
+            self._observer.wake()
+        for host, peer in self._peers.items():
+            if caller in ("", host):
+                peer.poller.wake()
+
+    def _post(self, call: Callable[..., None], *arguments: object) -> None:
+        self._inbox.put(partial(call, *arguments))
+        self._signal.set()
+
+    def _fail(self, error: BaseException) -> None:
+        def fail() -> None:
+            raise error
+
+        self._post(fail)
+
+    def _log_once(self, subject: str, error: str | None) -> None:
+        """Log an error unless it is the previous one of this subject. Each subject belongs to one thread."""
+        if error and error != self._errors.get(subject):
+            log.error("%s", error)
+        self._errors[subject] = error or ""
+
+    # ------------------------------------------------------------ the agent's thread
+
+    def run(self, wakeups: WakeListener) -> None:
+        """Reconcile until stop(), or until this host has left the cluster."""
+        self._trust(self._cache.state.hosts)
+        self._update_peers()
+        self._etcd.start()
+        self._observer.start()
+        poll = select.poll()
+        poll.register(wakeups, select.POLLIN)
+        poll.register(self._signal.fd, select.POLLIN)
+        while not self._stopping:
+            deadline = self._reconciler.deadline() if self._observed else None
+            timeout_ms = None if deadline is None else max(deadline - self._now(), 0) * self._factor / 1e6
+            ready = dict(poll.poll(timeout_ms))
+            if wakeups.fileno() in ready:
+                wakeups.drain()
+                self._observer.wake()
+                if len(ready) == 1:
+                    continue
+            self._signal.clear()
+            for _ in range(self._inbox.qsize()):
+                self._inbox.get()()
+            if self._observed and not self._stopping:
+                self._step(self._observed)
+
+    @property
+    def _factor(self) -> int:
+        return self._options.timeout_factor
+
+    def _now(self) -> int:
+        """Return the reconciler's time in ns. A slower clock lengthens all its timers."""
+        return time.monotonic_ns() // self._factor
+
+    def _step(self, observed: HostReport) -> None:
+        state = self._cache.state
+        view = a.View(host=self._host.id, cluster=state, quorum=self._quorum, local=observed, peers=self._reports)
+        actions = self._reconciler.step(view, self._now(), {*self._running, *self._unobserved})
+        for action in self._confirmed(actions):
+            self._start(action)
+        self._publish(observed)
+        # A removed host first stops its stale domains. A frozen etcd may only have lost this host's entry.
+        is_removed = self._quorum and not state.frozen and self._host.id not in state.hosts
+        if is_removed and not (actions or self._running or self._unobserved):
+            log.warning("%s", removed_message(self._host.name))
+            self._stopping = True
+
+    def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
+        """Return the actions to start now. A Claim or a Freeze has to be decided again after a new read of etcd.
+
+        A claim without quorum would block the guest until etcd is back. A freeze needs an operator, and the record that
+        seems to be missing from etcd may have been written since the last read.
+        """
+        waiting: dict[a.Action, int] = {}
+        ready = []
+        for action in actions:
+            since = self._unconfirmed.get(action)
+            if not isinstance(action, a.Claim | a.Freeze) or (since and since < self._read_began):
+                ready.append(action)
+            else:
+                waiting[action] = since or self._tick()
+        if waiting.keys() - self._unconfirmed.keys():
+            self._etcd.wake()
+        self._unconfirmed = waiting
+        return ready
+
+    def _publish(self, observed: HostReport) -> None:
+        """Add the reconciler's problems to this host's report. If it has changed, wake the hosts that it concerns."""
+        guests = dict(observed.guests)
+        for uuid, guest in observed.guests.items():
+            problem = guest.problem or self._reconciler.problem(uuid)
+            self._events.problem(self._cache.state, uuid, problem)
+            if problem is not guest.problem:
+                guests[uuid] = replace(guest, problem=problem)
+        old, new = self._published.report if self._published else None, replace(observed, guests=guests)
+        if new == old:
+            return
+        encoded = codec.encode(new)
+        self._published = _Published(new, encoded, digest(encoded))
+        if old is None or old.secondary_ready != new.secondary_ready:
+            self._notify(self._peers)
+            return
+        for uuid in {*old.guests, *guests}:
+            if old.guests.get(uuid) != guests.get(uuid):
+                self._notify(self._concerned(uuid))
+
+    def _concerned(self, uuid: str) -> set[HostId | None]:
+        """Return the hosts that have a role in a guest's record, or have not yet given up an earlier one."""
+        guest = self._cache.state.guests.get(uuid)
+        hosts = {guest.record.owner, guest.record.standby} if guest else set()
+        for host, report in self._reports.items():
+            if (part := report.guests.get(uuid)) and (
+                part.replica or part.held or (part.stored and (part.stored.is_owner or part.stored.is_standby))
+            ):
+                hosts.add(host)
+        return hosts
+
+    def _notify(self, hosts: Iterable[HostId | None]) -> None:
+        for host in hosts:
+            if host and host in self._peers:
+                self._peers[host].notify()
+
+    # ------------------------------------------------------------ etcd
+
+    def _read(self) -> float:
+        """Read etcd, in its poller's thread."""
+        if Membership.load(self._options.state_dir) is None:
+            log.info("This host has left the cluster. The agent exits.")
+            self.stop()
+            return POLL_INTERVAL
+        began = self._tick()
+        try:
+            with self._metrics.etcd_request():
+                state = self._store.read()
+        except ClusterError as error:
+            self._post(self._on_read, began, None, str(error))
+            return ETCD_RETRY
+        self._trust(state.hosts)  # before the agent adopts a record that names a new host
+        if self._end_shutdown_drain(state):
+            return 0
+        self._post(self._on_read, began, state, None)
+        return POLL_INTERVAL
+
+    def _trust(self, hosts: Mapping[HostId, Host]) -> None:
+        """Have this agent and the secondary accept these hosts."""
+        if hosts == self._trusted:
+            return
+        self._server.set_hosts(hosts.values())
+        try:
+            self._keys.set_cluster_keys({id_: host.key.encode() for id_, host in hosts.items()})
+        except KeyFileError as error:
+            self._log_once("keys", f"This host cannot be the standby of a host that has joined recently. {error}")
+        else:
+            self._trusted = hosts
+            self._log_once("keys", None)
+
+    def _end_shutdown_drain(self, state: ClusterState) -> bool:
+        """Undrain this host if it was drained for a shutdown before this boot. Return whether etcd was changed."""
+        marker, host = self._options.run_dir / _STARTED, state.hosts.get(self._host.id)
+        if host is None or marker.exists():
+            return False
+        try:
+            if host.drain is not Drain.SHUTDOWN:
+                marker.touch()
+                return False
+            self._store.update_host(host, replace(host, drain=None))
+        except (ClusterError, OSError) as error:
+            self._log_once("drain", f"Cannot end the drain of this host's last shutdown. It is retried. {error}")
+            return False
+        log.info("This host has booted, and is no longer drained.")
+        return True
+
+    def _on_read(self, began: int, state: ClusterState | None, error: str | None) -> None:
+        self._events.etcd_read(error)
+        self._quorum, self._read_began = state is not None, began
+        if state is None:
+            return
+        old = self._cache.state
+        self._cache.read(state, began)
+        self._events.state_changed(old, state)
+        if state.hosts != old.hosts:
+            self._update_peers()
+        if state.guests.keys() != old.guests.keys():
+            self._observer.wake()
+
+    # ------------------------------------------------------------ peers
+
+    def _update_peers(self) -> None:
+        hosts = {id_: host for id_, host in self._cache.state.hosts.items() if id_ != self._host.id}
+        peers = {}
+        for id_, peer in self._peers.items():
+            if id_ in hosts and replace(hosts[id_], drain=None) == replace(peer.host, drain=None):
+                peers[id_] = peer
+            else:
+                peer.close()
+        self._reports = {id_: report for id_, report in self._reports.items() if id_ in peers}
+        for id_ in hosts.keys() - peers.keys():
+            peers[id_] = Peer(
+                hosts[id_],
+                self._host.id,
+                self._client,
+                interval=POLL_INTERVAL,
+                timeout=PEER_TIMEOUT * self._factor,
+                on_change=partial(self._post, self._on_peer),
+                on_fatal=self._fail,
+            )
+            peers[id_].notify()  # its last poll may have failed, because this host did not have its key yet
+            peers[id_].poller.start()
+        self._peers = peers
+
+    def _on_peer(self, peer: Peer, result: HostReport | str) -> None:
+        host = peer.host
+        if self._peers.get(host.id) is not peer:
+            return
+        was_up = host.id in self._reports
+        if isinstance(result, HostReport):
+            self._reports = {**self._reports, host.id: result}
+            if not was_up:
+                self._events.host_up(host)
+            return
+        self._reports = {id_: report for id_, report in self._reports.items() if id_ != host.id}
+        self._events.host_down(host, result, was_up=was_up)
+        for action in self._running.values():  # another standby can be chosen without waiting for PREPARE_TIMEOUT
+            if isinstance(action, a.PrepareStandby) and action.host.id == host.id:
+                self._on_completed(action, problem_of(ClusterError(result)))
+
+    # ------------------------------------------------------------ this host
+
+    def _observe(self) -> float:
+        """Observe this host, in its poller's thread."""
+        began = self._tick()
+        try:
+            report = self._local.observe(self._cache.state)
+        except (CheckpointdError, OSError) as error:
+            self._log_once("observe", f"The agent does nothing until it can observe this host. {error}")
+            self._post(self._on_observed, began, None)
+        else:
+            self._log_once("observe", None)
+            self._post(self._on_observed, began, report)
+        return POLL_INTERVAL
+
+    def _on_observed(self, began: int, report: HostReport | None) -> None:
+        old, self._observed = self._observed, report
+        if report is None:
+            self._published = None
+            return
+        self._unobserved = {uuid: ended for uuid, ended in self._unobserved.items() if ended > began}
+        if not (old and old.secondary_ready and report.secondary_ready):
+            self._secondary.start(self._ensure_secondary)
+        for uuid, guest in report.guests.items() if old else ():
+            before = old.guests[uuid].stored if old and uuid in old.guests else None
+            if guest.stored and guest.stored.is_owner and not (before and before.record == guest.stored.record):
+                self._events.term_began(self._cache.state, uuid, before.record if before else None, guest.stored.record)
+
+    def _ensure_secondary(self) -> None:
+        problem = self._local.ensure_secondary()
+        self._log_once("secondary", str(problem) if problem else None)
+
+    # ------------------------------------------------------------ actions
+
+    def _start(self, action: a.Action) -> None:
+        self._events.action_started(self._cache.state, action)
+        self._running = {**self._running, action.uuid: action}
+        try:
+            threading.Thread(target=self._run_action, args=(action,), name="action", daemon=True).start()
+        except RuntimeError as error:
+            problem = Problem(
+                "no-thread", f"Cannot start a thread: {error}.", "Check this host's memory and task limit."
+            )
+            self._on_completed(action, problem)
+
+    def _run_action(self, action: a.Action) -> None:
+        problem: Problem | None
+        try:
+            problem = self._execute(action)
+        except CheckpointdError as error:
+            problem = getattr(error, "problem", None) or problem_of(error)
+        except Exception as error:  # a bug, which must not affect the other guests
+            log.exception("An action failed with an internal error.")
+            hint = "Report this as a bug, with the output of `checkpointd diagnose`."
+            problem = Problem("internal-error", f"An internal error has occurred: {error!r}.", hint)
+        self._post(self._on_completed, action, problem)
+
+    def _execute(self, action: a.Action) -> Problem | None:
+        """Execute an action, in its own thread. Raises CheckpointdError."""
+        match action:
+            case a.Swap(uuid, old, new):
+                with self._metrics.etcd_request():
+                    record = self._store.swap(uuid, old, new)
+                self._post(self._on_swapped, action, record)
+            case a.UpdateSpec(uuid, old_spec, new_spec):
+                with self._metrics.etcd_request():
+                    spec = self._store.update_spec(uuid, old_spec, new_spec)
+                self._post(lambda: self._cache.updated(action, spec, self._tick()))
+            case a.Freeze():
+                self._store.freeze(action.reason)
+            case a.PrepareStandby(_, spec, host):
+                timeout = PREPARE_TIMEOUT * self._factor
+                reply = self._client.call(host, "prepare_standby", timeout=timeout, spec=spec, owner=self._host)
+                return None if reply is None else codec.decode(Problem, reply, lenient=True)
+            case _:
+                return self._local.execute(action)
+        return None
+
+    def _on_swapped(self, swap: a.Swap, found: ClusterRecord) -> None:
+        self._cache.swapped(swap, found, self._tick())
+        self._metrics.swap(swap.new.cause, "won" if found == swap.new else "lost")
+        if found != swap.new:
+            self._events.swap_lost(self._cache.state, swap.uuid, found)
+
+    def _on_completed(self, action: a.Action, problem: Problem | None) -> None:
+        if self._running.get(action.uuid) is not action:
+            return  # _on_peer() has ended it
+        self._running = {uuid: each for uuid, each in self._running.items() if each is not action}
+        self._unobserved[action.uuid] = self._tick()
+        self._observer.wake()
+        self._reconciler.completed(action, problem, self._now())
+        if problem:
+            self._events.action_failed(self._cache.state, action, problem)
+            self._metrics.action_failed(type(action).__name__)
+            if isinstance(action, a.Swap):
+                self._metrics.swap(action.new.cause, "failed")
+        if isinstance(action, a.Swap | a.UpdateSpec | a.Freeze):
+            self._etcd.wake()  # a write that has failed may have been applied
+            if not problem:
+                self._notify(self._peers if isinstance(action, a.Freeze) else self._concerned(action.uuid))
+
+
+def removed_message(name: str) -> str:
+    return (
+        f"{name} was removed from the cluster, so its agent exits. It starts no guest of the cluster. Run "
+        "`checkpointd cluster leave` here. The host can then join again."
+    )

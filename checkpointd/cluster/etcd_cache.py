@@ -1,0 +1,53 @@
+"""The agent's copy of etcd: the last read, with the results of the agent's own writes. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from checkpointd.cluster.actions import Swap, UpdateSpec
+
+if TYPE_CHECKING:
+    from checkpointd.cluster.schema import ClusterState, GuestSpec
+    from checkpointd.ha.cluster_record import ClusterRecord
+
+
+class EtcdCache:
+    """Reads and writes are concurrent, so their results arrive in any order. `state` never goes back because of that.
+
+    It does go back if a read that began after a write shows less, because then etcd was restored. Reads must not
+    overlap each other. Times are those of any strictly increasing clock.
+    """
+
+    def __init__(self, state: ClusterState) -> None:
+        self.state = state
+        self._writes: list[tuple[int, Swap | UpdateSpec]] = []  # results that the next read may predate
+
+    def read(self, state: ClusterState, began: int) -> None:
+        """Take the result of a read."""
+        self._writes = [(ended, write) for ended, write in self._writes if ended > began]
+        self.state = state
+        for _, write in self._writes:
+            self._apply(write)
+
+    def swapped(self, swap: Swap, found: ClusterRecord, ended: int) -> None:
+        """Take the record that was in etcd after a swap, whether that has won or lost."""
+        self._add(replace(swap, new=found), ended)
+
+    def updated(self, update: UpdateSpec, found: GuestSpec, ended: int) -> None:
+        """Take the spec that was in etcd after an update."""
+        self._add(replace(update, new=found), ended)
+
+    def _add(self, write: Swap | UpdateSpec, ended: int) -> None:
+        self._writes.append((ended, write))
+        self._apply(write)
+
+    def _apply(self, write: Swap | UpdateSpec) -> None:
+        guest = self.state.guests.get(write.uuid)
+        if guest and isinstance(write, Swap) and write.new.term > guest.record.term:
+            guest = replace(guest, record=write.new)
+        elif guest and isinstance(write, UpdateSpec) and guest.spec == write.old:
+            guest = replace(guest, spec=write.new)
+        else:
+            return
+        self.state = replace(self.state, guests={**self.state.guests, write.uuid: guest})

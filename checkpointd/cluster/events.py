@@ -1,0 +1,172 @@
+"""What the agent logs, and records for `checkpointd history`. A repeated action or failure is logged once."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, assert_never
+
+from checkpointd.cluster import actions as a
+from checkpointd.cluster.summary import host_name
+from checkpointd.daemon.history import StateChange
+from checkpointd.ha.cluster_record import Cause
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.cluster.schema import ClusterState, Host
+    from checkpointd.ha.cluster_record import ClusterRecord, HostId
+    from checkpointd.util.problem import Problem
+
+log = logging.getLogger(__name__)
+
+
+def _roles(state: ClusterState, record: ClusterRecord) -> str:
+    standby = f"standby {host_name(state, record.standby)}" if record.standby else "no standby"
+    return f"term {record.term} ({record.cause}): owner {host_name(state, record.owner)}, {standby}"
+
+
+def describe_action(state: ClusterState, action: a.Action) -> str:
+    """Return what an action does, to follow the guest's name."""
+    match action:
+        case a.Swap(new=new):
+            text = f"proposing {_roles(state, new)}"
+        case a.UpdateSpec(old=old, new=new):
+            text = "updating its spec in etcd" if old.desired is new.desired else f"marking it as {new.desired} in etcd"
+        case a.Freeze():
+            text = "freezing ownership changes"
+        case a.StoreIntent(term=term):
+            text = f"storing the intent to begin term {term}"
+        case a.Adopt(record=record):
+            text = f"adopting {_roles(state, record)}"
+        case a.Unmanage():
+            text = "taking it out of the cluster"
+        case a.PrepareStandby(host=host):
+            text = f"preparing {host.name} as its standby"
+        case a.StartEngine():
+            text = "starting its primary"
+        case a.StopEngine():
+            text = "stopping its primary"
+        case a.UnblockOutput():
+            text = "unblocking its output"
+        case a.StartSwitchover():
+            text = "handing it over to its standby"
+        case a.BootGuest():
+            text = "booting it from its disks"
+        case a.CompleteShutdown():
+            text = "completing the shutdown or reboot of its domain"
+        case a.ResumeGuest():
+            text = "resuming its domain"
+        case a.Claim(term=term):
+            text = f"claiming it, because the owner of term {term} is unreachable"
+        case a.Promote(record=record):
+            text = f"starting it from its replica in term {record.term}"
+        case a.CancelPromotion():
+            text = "cancelling its promotion"
+        case a.DropReplica():
+            text = "dropping its stale replica"
+        case a.PauseGuest():
+            text = "pausing its stale domain"
+        case a.DestroyGuest():
+            text = "destroying its stale domain"
+        case _:
+            assert_never(action)
+    return text
+
+
+def describe_term(state: ClusterState, before: ClusterRecord | None, record: ClusterRecord) -> str:
+    """Return why a term has begun, as a sentence. `before`: the record that its owner had adopted until then."""
+    owner = host_name(state, record.owner)
+    former = host_name(state, before.owner) if before else "its former owner"
+    match record.cause:
+        case Cause.PROTECT:
+            text = f"Added to the cluster on {owner}"
+        case Cause.STANDBY if record.standby:
+            text = f"{host_name(state, record.standby)} is the standby of {owner}"
+        case Cause.STANDBY:
+            standby = host_name(state, before.standby) if before and before.standby else "a standby"
+            text = f"{owner} continues without {standby}"
+        case Cause.BOOT:
+            text = f"{owner} boots the guest from its disks"
+        case Cause.FAILOVER:
+            text = f"Failover from {former} to {owner}, because {former} was unreachable"
+        case Cause.SWITCHOVER:
+            text = f"Switchover from {former} to {owner}"
+        case Cause.RELINQUISH:
+            text = f"The guest returns to {owner}, because its standby could not start it"
+        case Cause.FORCED:
+            text = f"An operator has made {owner} the owner"
+    return f"{text} (term {record.term})."
+
+
+def _guest_name(state: ClusterState, uuid: str) -> str:
+    return state.guests[uuid].spec.name if uuid in state.guests else uuid
+
+
+class EventLog:
+    """Logs the agent's events, and passes those of the history to `record`. Not thread-safe."""
+
+    def __init__(self, record: Callable[[StateChange], None]) -> None:
+        self._record = record
+        self._actions: dict[str, a.Action] = {}  # the last one of each guest
+        self._failures: dict[str, Problem] = {}  # of that action
+        self._problems: dict[str, Problem | None] = {}  # the last one that the reconciler has reported
+        self._down: set[HostId] = set()  # the hosts whose loss was recorded
+        self._quorum = True
+
+    def action_started(self, state: ClusterState, action: a.Action) -> None:
+        if self._actions.get(action.uuid) != action:
+            self._actions[action.uuid] = action
+            self._failures.pop(action.uuid, None)
+            log.info("%s: %s", _guest_name(state, action.uuid), describe_action(state, action))
+
+    def action_failed(self, state: ClusterState, action: a.Action, problem: Problem) -> None:
+        if self._failures.get(action.uuid) != problem:
+            self._failures[action.uuid] = problem
+            name = _guest_name(state, action.uuid)
+            log.warning("%s: %s has failed. %s", name, describe_action(state, action), problem)
+
+    def swap_lost(self, state: ClusterState, uuid: str, found: ClusterRecord) -> None:
+        log.warning("%s: the proposal has lost. etcd has %s.", _guest_name(state, uuid), _roles(state, found))
+
+    def problem(self, state: ClusterState, uuid: str, problem: Problem | None) -> None:
+        if problem and problem not in (self._problems.get(uuid), self._failures.get(uuid)):
+            log.warning("%s: %s", _guest_name(state, uuid), problem)
+        self._problems[uuid] = problem
+
+    def term_began(self, state: ClusterState, uuid: str, before: ClusterRecord | None, record: ClusterRecord) -> None:
+        """Record a term that this host has adopted as the owner, so that each term is in one host's history."""
+        name, reason = _guest_name(state, uuid), describe_term(state, before, record)
+        log.info("%s: %s", name, reason)
+        self._record(StateChange("agent", name, uuid, before.cause if before else "", record.cause, reason))
+
+    def host_up(self, host: Host) -> None:
+        if host.id in self._down:
+            self._down.remove(host.id)
+            self._cluster_event(logging.INFO, "host-down", "host-up", f"{host.name} is up again.")
+        else:
+            log.info("%s is up.", host.name)
+
+    def host_down(self, host: Host, reason: str, *, was_up: bool) -> None:
+        if was_up:
+            self._down.add(host.id)
+            self._cluster_event(logging.WARNING, "host-up", "host-down", f"{host.name} is down. {reason}")
+        else:
+            log.info("%s has not replied yet. %s", host.name, reason)
+
+    def etcd_read(self, error: str | None) -> None:
+        if error and self._quorum:
+            reason = f"No guest can fail over or change its standby. {error}"
+            self._cluster_event(logging.ERROR, "quorum", "quorum-lost", reason)
+        elif not error and not self._quorum:
+            self._cluster_event(logging.INFO, "quorum-lost", "quorum-restored", "etcd is available again.")
+        self._quorum = not error
+
+    def state_changed(self, old: ClusterState, new: ClusterState) -> None:
+        if new.frozen and not old.frozen:
+            self._cluster_event(logging.ERROR, "unfrozen", "frozen", str(new.frozen))
+        elif old.frozen and not new.frozen:
+            self._cluster_event(logging.INFO, "frozen", "unfrozen", "Ownership changes are possible again.")
+
+    def _cluster_event(self, level: int, before: str, state: str, reason: str) -> None:
+        log.log(level, "%s", reason)
+        self._record(StateChange("agent", "", "", before, state, reason))

@@ -1,0 +1,142 @@
+"""Entry point of the agent. Until its host is a member of a cluster, it only serves the metrics."""
+
+from __future__ import annotations
+
+import logging
+import select
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from checkpointd.admin.daemons import blocked_guests
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.metrics import AgentMetrics, metrics_of_host
+from checkpointd.daemon import logs, systemd
+from checkpointd.daemon.agent_wake import WakeListener, wake_agent
+from checkpointd.daemon.history import HistoryWriter
+from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
+from checkpointd.ha.store import DaemonLock
+from checkpointd.util.errors import ClusterError
+
+if TYPE_CHECKING:
+    from checkpointd.cluster.agent import Agent
+    from checkpointd.cluster.schema import ClusterState
+    from checkpointd.cluster.store import ClusterStore
+    from checkpointd.daemon.config import AgentOptions
+
+log = logging.getLogger(__name__)
+
+WAIT: Final = 2.0  # s between two checks for a membership, or for etcd
+
+
+def run_agent(options: AgentOptions) -> int:
+    """Run until SIGTERM or SIGINT, or until this host has left its cluster. Return the exit code."""
+    with ExitStack() as stack:
+        writer = stack.enter_context(logs.started(options.log_level, options.log_format))
+        stack.enter_context(DaemonLock(options.state_dir, agent=True))
+        process = _Process(options, stack)
+        process.metrics.follow_logs(lambda: writer.lost)
+        try:
+            process.run()
+        finally:
+            systemd.notify(systemd.STOPPING)
+    return 0
+
+
+class _Process:
+    """The agent's resources, which last until `stack` ends."""
+
+    def __init__(self, options: AgentOptions, stack: ExitStack) -> None:
+        self._options, self._stack = options, stack
+        self._agent: Agent | None = None
+        self._wakeups = stack.enter_context(WakeListener(options.run_dir))
+        self._stop: StopRequest = stack.enter_context(stop_on_signal("no guest is affected"))
+        self._stop.serving(partial(wake_agent, options.run_dir))
+        self.metrics = AgentMetrics()
+        self.metrics.blocked_guests = lambda: [(guest.domain, guest.uuid) for guest in blocked_guests(options.run_dir)]
+        serve(
+            stack,
+            options,
+            "host",
+            (options.metrics.host, options.metrics.port or 0),
+            role="agent",
+            domid=None,
+            metrics=partial(metrics_of_host, options.run_dir, self.metrics),
+            ready=list,
+            commands={"status": self._status},
+        )
+
+    def _status(self) -> Any:
+        return self._agent.status() if self._agent else None
+
+    def run(self) -> None:
+        membership = Membership.load(self._options.state_dir)
+        if membership is None:
+            log.info("This host is not a member of a cluster. Only its metrics are served.")
+        while membership is None:
+            if not self._wait():
+                return
+            membership = Membership.load(self._options.state_dir)
+        self._run_member(membership)
+
+    def _wait(self) -> bool:
+        """Wait for a wake-up, at most WAIT. Return False if the agent is to exit."""
+        systemd.notify(systemd.READY)
+        if not self._stop.requested:
+            select.select([self._wakeups], [], [], WAIT)
+            self._wakeups.drain()
+        return not self._stop.requested
+
+    def _run_member(self, membership: Membership) -> None:
+        # Imported late, because a pair may not have the etcd client.
+        from checkpointd.cluster import etcd
+        from checkpointd.cluster.agent import Agent, removed_message
+        from checkpointd.cluster.local_host import LocalHost
+        from checkpointd.cluster.store import ClusterStore
+
+        options, stack = self._options, self._stack
+        store = stack.enter_context(ClusterStore(membership, timeout=etcd.TIMEOUT * options.timeout_factor))
+        state = self._first_state(store)
+        if state is None:
+            return
+        host = state.hosts.get(membership.host)
+        if host is None:
+            log.warning("%s", removed_message(membership.name))
+            systemd.notify(systemd.READY)
+            return
+        local = LocalHost(
+            run_dir=options.run_dir,
+            state_dir=options.state_dir,
+            host=host,
+            config=options.config,
+            timeout_factor=options.timeout_factor,
+        )
+        history = stack.enter_context(HistoryWriter(options.state_dir))
+        agent = Agent(options, host, state, store=store, local=local, metrics=self.metrics, record=history.add)
+        self._agent = stack.enter_context(agent)
+        self.metrics.follow_cluster(agent.summary, lambda: {each.url: each.healthy for each in store.health()})
+        self._stop.serving(agent.stop)
+        log.info("This host is %s. Its agent listens on %s, port %d.", host.name, host.address, host.agent_port)
+        systemd.notify(systemd.READY)
+        agent.run(self._wakeups)
+
+    def _first_state(self, store: ClusterStore) -> ClusterState | None:
+        """Return the copy of etcd on disk. If it lacks this host's address, wait for etcd. None: the agent is to
+        exit.
+        """
+        host, logged = store.membership.host, ""
+        if (state := store.cached()) and host in state.hosts:
+            return state
+        while True:
+            try:
+                state = store.read()
+                if host in state.hosts or not state.frozen:
+                    return state
+                reason = str(state.frozen)
+            except ClusterError as error:
+                reason = str(error)
+            if reason != logged:
+                log.error("This host has no copy of the cluster's state, so the agent waits for etcd. %s", reason)
+                logged = reason
+            if not self._wait():
+                return None

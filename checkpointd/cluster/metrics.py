@@ -1,0 +1,180 @@
+"""The agent's metrics, merged with those of all daemons on its host.
+
+A primary's port changes when its guest reboots, and in a cluster it has none. The agent finds the daemons through the
+run directory, and queries their control sockets. Every agent exports its own view of the whole cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from prometheus_client.core import GaugeMetricFamily
+
+from checkpointd.cluster.summary import GuestState
+from checkpointd.daemon import registry
+from checkpointd.daemon.control import send_command
+from checkpointd.daemon.metrics import Metrics
+from checkpointd.ha.cluster_record import Cause
+from checkpointd.util.errors import CheckpointdError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
+    from prometheus_client import Metric
+
+    from checkpointd.cluster.summary import ClusterSummary
+
+log = logging.getLogger(__name__)
+
+PARALLEL_QUERIES: Final = 8  # daemons queried in parallel, so that one that hangs does not delay the others
+ETCD_SECONDS: Final = (1e-3, 2.5e-3, 5e-3, 1e-2, 2.5e-2, 5e-2, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)  # up to all its timeouts
+
+
+def _gauges(name: str, text: str, labels: Sequence[str], samples: Iterable[tuple[Sequence[str], int]]) -> Metric:
+    family = GaugeMetricFamily(f"checkpointd_{name}", text, labels=labels)
+    for values, value in samples:
+        family.add_metric(values, value)
+    return family
+
+
+class AgentMetrics(Metrics):
+    """The agent's own metrics. Thread-safe. The gauges of the cluster have no samples until follow_cluster()."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.describe_process()
+        self._up: dict[tuple[str, str], bool] = {}
+        self.blocked_guests: Callable[[], list[tuple[str, str]]] = list  # name and UUID; called at each scrape
+        self._summary: Callable[[], ClusterSummary | None] = lambda: None
+        self._members: Callable[[], Mapping[str, bool]] = dict
+        self._requests = self._seconds(
+            "cluster_etcd_request", "Duration of this agent's requests to etcd, including failed ones.", ETCD_SECONDS
+        )
+        self._swaps = self._counter(
+            "cluster_swaps",
+            "Attempts of this agent to change a guest's record in etcd. The result is won, lost or failed.",
+            "cause",
+            "result",
+        )
+        self._failures = self._counter("cluster_action_failures", "Actions of this agent that have failed.", "action")
+        self.registry.register(self)
+
+    def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
+        return {"role": "agent", **labels}
+
+    def follow_cluster(self, summary: Callable[[], ClusterSummary], members: Callable[[], Mapping[str, bool]]) -> None:
+        """Call `summary` at each scrape, and `members` for whether each member of etcd, by URL, is healthy."""
+        self._summary, self._members = summary, members
+        for cause in Cause:
+            for result in ("won", "lost", "failed"):
+                self._swaps.labels(cause.value, result)
+
+    def answered(self, daemons: dict[tuple[str, str], bool]) -> None:
+        """Record which daemons, by role and id, responded to the last query."""
+        self._up = daemons
+
+    def etcd_request(self) -> AbstractContextManager[Any]:
+        """Return a context that measures one request."""
+        return self._requests.time()
+
+    def swap(self, cause: Cause, result: Literal["won", "lost", "failed"]) -> None:
+        self._swaps.labels(cause.value, result).inc()
+
+    def action_failed(self, action: str) -> None:
+        self._failures.labels(action).inc()
+
+    def collect(self) -> Iterator[Metric]:
+        yield _gauges(
+            "daemon_up",
+            "1 if the daemon returned its metrics, 0 if it is running but unresponsive.",
+            ["role", "id"],
+            self._up.items(),
+        )
+        yield _gauges(
+            "output_blocked",
+            "1 if the guest's primary has exited and left its network output blocked.",
+            ["domain", "uuid"],
+            ((guest, 1) for guest in self.blocked_guests()),
+        )
+        yield from self._collect_cluster(self._summary())
+
+    def _collect_cluster(self, summary: ClusterSummary | None) -> Iterator[Metric]:
+        hosts, guests = (summary.hosts, summary.guests) if summary else ((), ())
+        yield _gauges(
+            "cluster_host_up",
+            "1 if the host's agent replies to this one.",
+            ["host"],
+            (([host.name], host.up) for host in hosts),
+        )
+        yield _gauges(
+            "cluster_host_drained",
+            "1 if the host is drained.",
+            ["host"],
+            (([host.name], host.drain is not None) for host in hosts),
+        )
+        yield _gauges(
+            "cluster_etcd_reachable",
+            "1 if this agent's last read of etcd has succeeded, which needs a quorum.",
+            [],
+            [([], summary.etcd.quorum)] if summary else [],
+        )
+        yield _gauges(
+            "cluster_etcd_member_healthy",
+            "1 if the member of etcd responds and has a leader.",
+            ["member"],
+            (([url], healthy) for url, healthy in self._members().items()),
+        )
+        yield _gauges(
+            "cluster_frozen",
+            "1 if no ownership may change until `checkpointd cluster recover`.",
+            [],
+            [([], summary.frozen is not None)] if summary else [],
+        )
+        yield _gauges(
+            "cluster_guests",
+            "Guests of the cluster in each state.",
+            ["state"],
+            (([state.value], sum(guest.state is state for guest in guests)) for state in GuestState if summary),
+        )
+        yield _gauges(
+            "cluster_guest_state",
+            "1 for the current state of each guest of the cluster.",
+            ["domain", "uuid", "state"],
+            (([guest.name, guest.uuid, guest.state.value], 1) for guest in guests),
+        )
+
+
+def metrics_of_host(run_dir: Path, own: AgentMetrics) -> str:
+    """Return the metrics of all running daemons, and `own`, which records the daemons that did not respond."""
+    entries = registry.running(run_dir)
+    with ThreadPoolExecutor(PARALLEL_QUERIES) as pool:
+        texts = list(pool.map(_metrics_of, entries))
+    own.answered({(entry.role, entry.id): text is not None for entry, text in zip(entries, texts, strict=True)})
+    return joined([own.text(), *(text for text in texts if text is not None)])
+
+
+def _metrics_of(entry: registry.DaemonEntry) -> str | None:
+    try:
+        return str(send_command(entry, "metrics"))
+    except CheckpointdError as error:
+        log.warning("A daemon's metrics are missing from this scrape, which affects only monitoring. %s", error)
+        return None
+
+
+def joined(texts: Iterable[str]) -> str:
+    """Merge Prometheus texts. Each family is described once; of duplicate samples, the first is kept."""
+    families: dict[str, dict[str, str]] = {}
+    family: dict[str, str] = {}
+    for text in texts:
+        for line in text.split("\n"):  # not splitlines(): a guest's name may contain other line separators
+            if line.startswith("# HELP "):
+                family = families.setdefault(line.split(" ", 3)[2], {})
+            # The key of a comment is "# HELP" or "# TYPE"; that of a sample is everything but its value.
+            name = line[:6] if line.startswith("#") else line.rpartition(" ")[0]
+            if line:
+                family.setdefault(name, line)
+    return "".join(f"{line}\n" for lines in families.values() for line in lines.values())

@@ -1,0 +1,79 @@
+"""Polls another host's agent for its report, and sends it wake-ups."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from typing import TYPE_CHECKING
+
+from checkpointd.cluster.poller import Poller
+from checkpointd.cluster.reports import HostReport
+from checkpointd.util import codec
+from checkpointd.util.errors import CheckpointdError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.cluster.rpc import RpcClient
+    from checkpointd.cluster.schema import Host
+    from checkpointd.ha.cluster_record import HostId
+
+
+def digest(encoded: object) -> str:
+    """Return the digest of a report's JSON values. An agent does not send a report whose digest the caller has."""
+    return hashlib.sha256(json.dumps(encoded).encode()).hexdigest()
+
+
+class Peer:
+    """Calls `on_change` in its thread after the first poll, and whenever the result differs from the previous one. The
+    result is the report, or the reason why there is none. `interval` and `timeout` are in seconds.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        caller: HostId,
+        client: RpcClient,
+        *,
+        interval: float,
+        timeout: float,
+        on_change: Callable[[Peer, HostReport | str], None],
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        self.host = host
+        self._caller, self._client = caller, client
+        self._interval, self._timeout = interval, timeout
+        self._on_change = on_change
+        self._digest: str | None = None  # of the last report; "": the last poll has failed; None: there was none
+        self._notify = False
+        self.poller = Poller(f"peer-{host.name}", self._poll, on_fatal)
+
+    def notify(self) -> None:
+        """Have the peer read etcd and this host's report now. If that fails, its next poll has the same effect."""
+        self._notify = True
+        self.poller.wake()
+
+    def close(self) -> None:
+        self.poller.stop()
+        self._client.disconnect(self.host)
+
+    def _poll(self) -> float:
+        try:
+            if self._notify:
+                self._notify = False
+                self._client.call(self.host, "wake", timeout=self._timeout, caller=self._caller)
+            encoded = self._client.call(self.host, "report", timeout=self._timeout, known=self._digest or "")
+            if encoded is not None:
+                report = codec.decode(HostReport, encoded, lenient=True)
+                self._digest = digest(encoded)
+                self._on_change(self, report)
+        except CheckpointdError as error:
+            self._fail(str(error))
+        except codec.CodecError as error:
+            self._fail(f"Its report is invalid: {error}. Upgrade the hosts to the same release.")
+        return self._interval
+
+    def _fail(self, reason: str) -> None:
+        if self._digest != "":
+            self._digest = ""
+            self._on_change(self, reason)
