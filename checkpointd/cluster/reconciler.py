@@ -222,7 +222,7 @@ class _Step:
         """Find a record that this host has adopted, and that etcd has lost."""
         for uuid, report in self.view.local.guests.items():
             stored, guest = report.stored, self.view.cluster.guests.get(uuid)
-            if stored is None:
+            if stored is None or uuid in self.view.cluster.frozen_guests:
                 continue
             if guest is None:
                 return a.Freeze(uuid, problems.etcd_restored(uuid, stored.record, None))
@@ -253,7 +253,8 @@ class _GuestStep:
         self.uuid, self.spec, self.record, self.memory = uuid, guest.spec, guest.record, memory
         self.local = step.view.local.guests.get(uuid, NO_REPORT)
         self.drain = step.member.drain if step.member else None
-        self._obstacle = step.obstacle
+        self._frozen = step.view.cluster.frozen_guests.get(uuid)
+        self._obstacle = self._frozen or step.obstacle
         term = self.local.stored.record.term if self.local.stored else 0
         if memory.in_term.term != term:
             memory.in_term = _TermMemory(term)
@@ -286,10 +287,10 @@ class _GuestStep:
         if stored is None and self.spec.desired is Desired.UNMANAGED:
             return a.CompleteShutdown(self.uuid) if is_owner and self.local.domain is DomainState.ENDED else None
         if stored and _is_forced(stored, record):
-            self.record, self._obstacle = stored.record, problems.forced(self.spec.name)
-        elif stored is None or record.term > stored.record.term:
-            return self._adopt()
-        elif record != stored.record:  # the copy on disk is out of date, or etcd was restored: `obstacle` is set
+            self.record, self._obstacle = stored.record, self._frozen or problems.forced(self.spec.name)
+        elif stored is None or (record.term > stored.record.term and not self._frozen):
+            return self._blocked(self._frozen) if self._frozen else self._adopt()
+        elif record != stored.record:  # an old copy on disk, or a record that is not trusted: `obstacle` is set
             self.record = stored.record
         if stored.is_owner:
             return self._as_owner()
@@ -304,7 +305,7 @@ class _GuestStep:
             return a.Adopt(self.uuid, record, hosts.get(record.owner))
         if not accounts_for(stored, record) or (self.local.restored and record.cause is not Cause.FORCED):
             return self._blocked(problems.stale_state(self.spec.name, record.term))
-        if record.cause in _PROMOTIONS:
+        if stored and stored.has_claim:
             return a.Promote(self.uuid, record)
         return a.Adopt(self.uuid, record, hosts.get(record.standby) if record.standby else None)
 
@@ -392,7 +393,7 @@ class _GuestStep:
         local, record = self.local, self.record
         if local.restored:
             return self._blocked(problems.stale_state(self.spec.name, record.term))
-        if record.cause in _PROMOTIONS and local.never_ran:
+        if local.never_ran:
             return self._complete_promotion()
         if local.replica and local.replica.state is ReplicaState.PROMOTING and local.replica.term == record.term:
             return None
@@ -452,7 +453,7 @@ class _GuestStep:
         """Wait for the guest to start. If it cannot, relinquish it to its former owner, or boot it from the disks."""
         local, previous = self.local, self.record.previous
         state = local.replica.state if local.replica else None
-        former = self._report_of(previous) if previous else NO_REPORT
+        former = self._report_of(previous) if previous and previous in self.view.cluster.hosts else NO_REPORT
         awaits_former = former is None and not self._has_lasted("former owner unreachable", PEER_GRACE)
         if state is ReplicaState.CLAIMED:
             return a.Promote(self.uuid, self.record)
@@ -514,7 +515,7 @@ class _GuestStep:
         """Boot the guest from its disks, in a term that was begun for that purpose. A read would race with a claim."""
         local, record = self.local, self.record
         may_boot = record.cause in (Cause.BOOT, Cause.FORCED) and local.permitted and local.end not in _FINAL_ENDS
-        if not may_boot:
+        if not may_boot or self.step.member is None:
             return self._swap(self.view.host, None, Cause.BOOT)
         if not self.view.quorum and record.cause is Cause.BOOT:
             return self._blocked(problems.NO_QUORUM)  # the guest may have been stopped since

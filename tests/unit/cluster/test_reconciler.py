@@ -253,6 +253,28 @@ def test_forced_record_blocks_only_its_guest_whatever_the_term_in_etcd(term: int
     assert code(reconciler) == "forced"
 
 
+@pytest.mark.parametrize("term", [4, 5, 6])
+def test_frozen_guest_is_neither_adopted_nor_swapped_and_freezes_no_other(term: int) -> None:
+    current = with_etcd(
+        view(PAIRED, engine=engine(EngineState.PEER_LOST)), replace(PAIRED, term=term, cause=Cause.PROTECT)
+    )
+    reconciler, cluster = Reconciler(), replace(current.cluster, frozen_guests={UUID: REFUSAL})
+    assert reconciler.step(replace(current, cluster=cluster), 0) == []
+    assert reconciler.problem(UUID) == REFUSAL
+    assert reconciler.step(replace(current, cluster=replace(cluster, guests={})), 0) == []
+
+
+def test_forced_record_in_etcd_promotes_a_claimed_replica() -> None:
+    forced = ClusterRecord(7, B.id, None, Cause.FORCED)
+    assert first_action(with_etcd(view(PAIRED, host=B, intent=6), forced)) == (a.Promote(UUID, forced), 0)
+
+
+def test_removed_host_boots_nothing() -> None:
+    current = view(replace(ALONE, cause=Cause.BOOT), domain=DomainState.ABSENT)
+    assert first_action(current) == (a.BootGuest(UUID, SPEC), 0)
+    assert Reconciler().step(replace(current, cluster=replace(current.cluster, hosts={})), 0) == []
+
+
 # -------------------------------------------------------------------- placement
 
 
