@@ -253,11 +253,12 @@ class Agent(Closing):
         waiting: dict[a.Action, int] = {}
         ready = []
         for action in actions:
-            since = self._unconfirmed.get(action)
-            if not isinstance(action, a.Claim | a.Freeze) or (since and since < self._read_began):
-                ready.append(action)
-            else:
-                waiting[action] = since or self._tick()
+            if isinstance(action, a.Claim | a.Freeze):
+                decided = self._unconfirmed.get(action) or self._tick()
+                if decided > self._read_began:
+                    waiting[action] = decided
+                    continue
+            ready.append(action)
         if waiting.keys() - self._unconfirmed.keys():
             self._etcd.wake()
         self._unconfirmed = waiting
