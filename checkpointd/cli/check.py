@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from checkpointd.cli.stdio import printable
+from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 
@@ -25,6 +26,8 @@ guest, and queries the secondary. It changes nothing. It takes the same options,
 
   checkpointd check web --secondary beta.lan
 
+On a member of a cluster, omit --secondary. The command then queries the guest's standby, if it has one.
+
 Each line has a verdict: ok, warning (works, with a caveat), refused (does not work) or unknown (could not be checked).
 The exit code is 0 if nothing is refused: protection would start or is running, and the secondary would fail over if
 this host were lost. Otherwise it is the exit code of the first refusal."""
@@ -41,7 +44,11 @@ def run(args: argparse.Namespace) -> int:
     from checkpointd.preflight.gather import gather  # imported late, so that invalid options are reported quickly
     from checkpointd.preflight.local_checks import exit_code, run_checks
 
-    results = run_checks(gather(parsed))
+    defaults = PrimaryOptions()
+    membership = Membership.load(parsed.state_dir) if parsed.secondary == defaults.secondary else None
+    if membership and parsed.namespace == defaults.namespace:
+        parsed = replace(parsed, namespace=membership.name)
+    results = run_checks(gather(parsed, in_cluster=membership is not None))
     code = exit_code(results)
     if args.json:
         print(json.dumps({"schema": SCHEMA, "exit_code": code, "items": [asdict(result) for result in results]}))

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.history import StateChange
 
 SCHEMA = 1
+SAME_OUTAGE = 5.0  # s between two agents' records of one event: more than two polls
 
 DESCRIPTION = f"""\
 Show state changes with their reasons, oldest first. Times are UTC. Each host keeps its last {history.KEPT} events.
@@ -69,13 +70,35 @@ def _show_cluster(args: argparse.Namespace, membership: Membership, local: Seque
         return
     width = max((len(host) for host, _ in events), default=0)
     for host, event in events if args.all else essential(events):
-        print(printable(f"{history.utc(event.time)}  {host:{width}}  {_describe(event)}"))
+        text = _describe(event) if args.all and event.role != "agent" else _summarize(event)
+        print(printable(f"{history.utc(event.time)}  {host:{width}}  {text}"))
     if remote.missing:
         print(f"The events of {', '.join(remote.missing)} are missing: no agent responds there.", file=sys.stderr)
 
 
 def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, StateChange]]:
-    return list(events)
+    """Return the agents' events and the daemons' outcomes. An outage that several agents record is returned once."""
+    shown, last_seen = [], dict[tuple[str, str], float]()
+    for host, event in events:
+        if event.role != "agent":
+            wanted = bool(event.duration_ns) or event.state in ("protected", "failed")
+        elif event.uuid:
+            wanted = True
+        else:
+            wanted = event.time - last_seen.get((event.state, event.reason), 0) > SAME_OUTAGE
+            last_seen[event.state, event.reason] = event.time
+        if wanted:
+            shown.append((host, event))
+    return shown
+
+
+def _summarize(event: StateChange) -> str:
+    """Describe an event in the cluster, without the names of the daemons' states."""
+    if event.duration_ns:
+        text = f"Running again after {event.duration_ns / SECOND:.2f} s."
+    else:
+        text = "Protected." if event.state == "protected" else event.reason
+    return f"{event.guest or event.uuid}: {text}" if event.uuid else text
 
 
 def _encode(event: StateChange) -> dict[str, object]:

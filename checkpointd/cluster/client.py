@@ -16,7 +16,7 @@ from checkpointd.cluster.reports import DomainState, GuestReport
 from checkpointd.cluster.schema import ClusterState, Desired
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.cluster.summary import EtcdSummary, host_name, summarize
-from checkpointd.daemon import paths
+from checkpointd.daemon.config import timeout_factor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import PrimaryStatus, SecondaryStatus
 from checkpointd.util import codec, selector
@@ -194,11 +194,6 @@ class ClusterClient(Closing):
                 }
                 state = replace(state, hosts={**copy.hosts, **state.hosts}, guests={**state.guests, **later})
         return state
-
-
-def timeout_factor() -> float:
-    """Return the agent's --timeout-factor on this host."""
-    return float(paths.configured("timeout-factor").get("agent", 1))
 
 
 def _guest_statuses(reply: Any) -> list[GuestStatus]:

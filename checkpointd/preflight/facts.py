@@ -102,4 +102,5 @@ class Facts:
     capacity: Capacity | CheckpointdError | None = None  # of this host
     keys_error: CheckpointdError | None = None
     peer: PeerFacts | CheckpointdError | None = None  # None: the secondary was not queried
+    in_cluster: bool = False  # etcd decides a failover, so no fence is needed
     no_secondary: Problem | None = None  # none was specified, and none runs on this host

@@ -18,9 +18,11 @@ import checkpointd
 from checkpointd import native
 from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.command import check_executable
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
@@ -40,6 +42,7 @@ from checkpointd.wire.messages import CheckRequest
 from checkpointd.wire.sockets import new_context
 
 if TYPE_CHECKING:
+    from checkpointd.ha.ownership import PeerAddress
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
     from checkpointd.preflight.facts import PeerFacts
 
@@ -49,10 +52,28 @@ NIL_UUID: Final = str(UUID(int=0))  # sent in CHECK if the guest was not found
 _LIBRARY: Final = re.compile(r"/(libxen(?:ctrl|guest|foreignmemory|evtchn|devicemodel|store)\.so[.\d]*)$", re.MULTILINE)
 
 
-def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
-    """Gather all available facts. `timeout`: see query_secondary()."""
+def gather(options: PrimaryOptions, timeout: float = TIMEOUT, *, in_cluster: bool = False) -> Facts:
+    """Gather all available facts. `timeout`: see query_secondary(). `in_cluster`: the secondary is the guest's standby,
+    and none is queried if it has none.
+    """
     facts, generations = gather_local(options)
-    return _with_peer(facts, options, timeout, generations)
+    if not in_cluster:
+        return _with_peer(facts, options, timeout, generations)
+    facts = replace(facts, in_cluster=True)
+    if not isinstance(facts.domain, DomainFacts) or not (peer := _standby(options, facts.domain.info.uuid)):
+        return facts
+    secondary = SecondaryAddress(peer.host, peer.port, peer.bulk_port)
+    facts = replace(facts, config=replace(facts.config, secondary=str(secondary)))
+    return _with_peer(facts, replace(options, secondary=secondary), timeout, generations, peer.key)
+
+
+def _standby(options: PrimaryOptions, uuid: str) -> PeerAddress | None:
+    """Return the standby that the cluster has chosen for a guest of this host. Raises StateError."""
+    for records in OwnershipStore.all_in(options.state_dir):
+        record = records.load(uuid)
+        if record.cluster and record.cluster.is_owner and record.cluster.record.standby:
+            return record.peer
+    return None
 
 
 def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
@@ -204,9 +225,11 @@ def _state(flags: int, *, attached: bool) -> str:
 # -------------------------------------------------------------------- the secondary
 
 
-def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...]) -> Facts:
+def _with_peer(
+    facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...], key: str = ""
+) -> Facts:
     try:
-        keys, endpoint = main.client_keys(options)
+        keys, endpoint = main.client_keys(options, key)
     except CheckpointdError as error:
         return replace(facts, keys_error=error)
     info = facts.domain.info if isinstance(facts.domain, DomainFacts) else None

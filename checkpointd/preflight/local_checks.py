@@ -59,7 +59,7 @@ def run_checks(facts: Facts) -> list[CheckResult]:
         results += _guest(domain, facts)
     if facts.keys_error:
         results.append(failed("keys", facts.keys_error))
-    else:
+    elif not facts.in_cluster:
         results.append(ok("keys", "This host has a key pair and the secondary's public key."))
     if isinstance(capacity, CheckpointdError):
         results.append(failed("memory", capacity))
@@ -71,6 +71,8 @@ def run_checks(facts: Facts) -> list[CheckResult]:
         results += check_secondary(peer, facts)
     elif facts.keys_error:
         results.append(unknown("secondary", "no-keys", "Not queried, because a key is missing.", "Fix `keys` first."))
+    elif facts.in_cluster:
+        results.append(ok("standby", "None yet. `checkpointd protect` chooses one, and checks it."))
     elif problem := facts.no_secondary:
         results.append(unknown("secondary", problem.code, problem.message, problem.hint))
     return results

@@ -83,8 +83,9 @@ def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
             f"Clients may reach the guest late after a failover, because it cannot be announced: {problem.message}"
         )
         yield warning("peer network", problem.code, message, problem.hint or "Fix this on the other host.")
-    yield _fence(reply)
-    yield _peer_loss(facts.config)
+    if not facts.in_cluster:
+        yield _fence(reply)
+        yield _peer_loss(facts.config)
     yield _clock(peer.clock_ahead_ns)
 
 

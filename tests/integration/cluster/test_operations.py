@@ -111,7 +111,7 @@ class FakeCluster:
         self, etcd: EtcdCluster, directory: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
     ) -> None:
         self.state = ClusterState()  # as the agents have last read it
-        self.problem: Problem | None = None  # while it is set, the agents give up
+        self.problem: Problem | None = None  # while it is set, the agents report it, and take no step
         self._now, self._capsys = 0.0, capsys
         self.agents = [FakeAgent(self, name, directory) for name in ("alpha", "beta", "gamma")]
         self.alpha, self.beta, self.gamma = self.agents
@@ -249,7 +249,7 @@ def test_protect_again_merges_options_and_waits_for_new_term(protected: FakeClus
     assert protected.web.spec.options == {"interval": "auto", "added-latency": "30ms"}
 
 
-def test_protect_when_agents_give_up_prints_their_reason(cluster: FakeCluster) -> None:
+def test_protect_when_agents_fail_prints_their_reason(cluster: FakeCluster) -> None:
     cluster.problem = problems.no_standby(NO_SPACE)
     code, output = cluster.run("protect web")
     assert (code, str(NO_SPACE) in output) == (14, True)
@@ -386,3 +386,22 @@ def test_status_without_etcd_and_local_agent_shows_newest_records(
     assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, False])
     assert [(guest["host"], guest["state"]) for guest in shown["guests"]] == [("beta", "unprotected")]
     assert protected.run("status --wait protected --timeout 1ms")[0] == 14
+
+
+def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> None:
+    down = StateChange("agent", "", "", "host-up", "host-down", "delta is down.", 100)
+    protected.alpha.events += [down, StateChange("primary", "web", WEB.uuid, "syncing", "protected", "", 104)]
+    protected.beta.events += [
+        replace(down, time=101),
+        StateChange("secondary", "web", WEB.uuid, "claimed", "promoting", "", 102),
+        StateChange("secondary", "web", WEB.uuid, "promoting", "active", "", 103, duration_ns=2_600_000_000),
+    ]
+    assert protected.run("history")[1].splitlines() == [
+        "1970-01-01 00:01:40Z  alpha  delta is down.",
+        "1970-01-01 00:01:43Z  beta   web: Running again after 2.60 s.",
+        "1970-01-01 00:01:44Z  alpha  web: Protected.",
+    ]
+    assert len(protected.run("history web --all")[1].splitlines()) == 3
+    protected.beta.server.close()
+    assert "The events of beta are missing" in protected.run("history")[1]
+    assert [event["host"] for event in json.loads(protected.run("history --json")[1])["events"]] == ["alpha"] * 2

@@ -18,6 +18,7 @@ from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.demo.ports import free_port
 from checkpointd.ha import start_gate
 from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded import toolstack
@@ -86,6 +87,26 @@ def test_check_passes_and_leaves_no_state(pair: Pair, guest: Guest, secondary: S
     view = toolstack.query(guest.info)
     assert not view.engine
     assert not view.buffering
+
+
+def test_check_in_cluster_queries_only_the_standby_and_needs_no_fence(
+    pair: Pair, guest: Guest, secondary: Secondary
+) -> None:
+    state_dir = pair.directory / "state"
+    options = PrimaryOptions(run_dir=pair.directory / "run", state_dir=state_dir, domid=4, hypervisor="embedded")
+
+    def passed() -> set[str]:
+        results = run_checks(gather(options, in_cluster=True))
+        assert [result for result in results if result.verdict is not Verdict.OK] == []
+        return {result.name for result in results} & {"standby", "ports", "fence", "peer loss"}
+
+    assert passed() == {"standby"}
+    control, bulk = secondary.ports
+    peer = PeerAddress("127.0.0.1", control, KeyStore(state_dir / "keys").own().public.decode(), bulk)
+    record = ClusterRecord(1, "here", "there", Cause.PROTECT)
+    records = EmbeddedHypervisor("primary", pair.directory / "run").records(state_dir)
+    records.update(guest.info.uuid, lambda old: old.adopted("here", record, peer))
+    assert passed() == {"ports"}
 
 
 def test_check_does_not_disturb_protection(pair: Pair, guest: Guest, secondary: Secondary) -> None:

@@ -114,7 +114,10 @@ def page() -> str:
     for title, classes in STATUS_TABLES.items():
         rows = (row for cls in classes for row in described_fields(cls))
         parts += [f"### {title}\n", table(("Field", "Meaning"), rows)]
-    text = f"`checkpointd history --json` prints `schema` ({history_command.SCHEMA}) and a list of `events`."
+    text = (
+        f"`checkpointd history --json` prints `schema` ({history_command.SCHEMA}) and a list of `events`. In a "
+        "cluster, each event also has the `host` that recorded it, and `missing_hosts` lists those that did not reply."
+    )
     parts += ["## History JSON\n", textwrap.fill(text, WIDTH) + "\n"]
     parts.append(table(("Field", "Meaning"), (row for row in described_fields(StateChange) if row[0] != "`recorded`")))
     return "\n".join(parts)

@@ -28,6 +28,7 @@ NO_ACTION = {
     *("guest-restarted", "released", "unknown-session", "fenced-after-end", "stop-requested", "later-term"),
     *("peer-restarted", "peer-reconnected", "peer-timeout-raised"),
     *("no-replica", "replica-invalidated"),
+    *("claim-won", "detached", "promotion-cancelled", "term-ended"),
 }
 
 
@@ -51,8 +52,8 @@ def test_every_code_of_state_machines_and_start_gate_has_section() -> None:
     assert codes - covered() == NO_ACTION
 
 
-def test_every_code_of_cluster_summary_has_section() -> None:
-    text = (ROOT / "checkpointd/cluster/summary.py").read_text()
+def test_every_code_of_cluster_summary_and_reconciler_has_section() -> None:
+    text = "".join((ROOT / "checkpointd/cluster" / name).read_text() for name in ("summary.py", "problems.py"))
     assert set(re.findall(r'(?:Problem|_pending)\(\s*"([\w-]+)"', text)) <= covered()
 
 
