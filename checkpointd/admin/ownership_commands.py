@@ -123,6 +123,11 @@ def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | Non
             f"{guest.quoted} is running on this host as domain {running[1].domid}. Nothing was discarded. Shut it "
             "down or destroy it first."
         )
+    if guest.record.cluster and (guest.record.cluster.has_claim or guest.record.never_ran):
+        raise OwnershipError(
+            f"A failover of {guest.quoted} to this host is in progress, and may still succeed. Nothing was discarded. "
+            "Retry when `checkpointd status` shows its result."
+        )
     losses = ownership_overrides.losses(guest)
     secondary, replica = daemons.find(run_dir, ReplicaStatus, guest.record.uuid) or (None, None)
     # The secondary may use another namespace than this record.

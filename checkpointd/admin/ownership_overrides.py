@@ -287,7 +287,9 @@ def discard(guest: StoredGuest) -> None:
     def discarded(current: Ownership) -> Ownership:
         if current.generations != guest.record.generations:  # the operator has seen the losses of these
             _require_same(current, guest.record)
-        return current.discarded()
+        # An owner's record would count in `cluster recover`. Without one, the agent adopts the record in etcd.
+        stored = current.cluster
+        return (current.unmanaged() if stored and (stored.is_owner or stored.has_claim) else current).discarded()
 
     record = guest.records.update(guest.record.uuid, discarded)
     if record.peer is not None and record.peer.port:

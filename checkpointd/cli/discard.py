@@ -37,9 +37,11 @@ def run(args: argparse.Namespace) -> int:
             "Not confirmed. Nothing was discarded. To discard the copy, repeat the command and type the name exactly."
         )
     plan.execute()
-    print(
-        f"Discarded {quoted} on this host. To protect it again, run `checkpointd primary {quoted}` on the other host."
-    )
+    if stored := plan.guest.record.cluster:
+        then = "Run `checkpointd cluster recover`." if stored.is_owner else "The agents may now overwrite its volumes."
+    else:
+        then = f"To protect it again, run `checkpointd primary {quoted}` on the other host."
+    print(f"Discarded {quoted} on this host. {then}")
     return 0
 
 

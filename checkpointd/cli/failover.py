@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
+from checkpointd.cluster.overrides import override
 
 if TYPE_CHECKING:
     import argparse
@@ -18,7 +18,10 @@ when fencing has failed or is not configured. If only the replica of its disks r
 and you boot the guest. That also moves a guest that was shut down while it was protected.
 
 MAKE SURE THAT THE GUEST IS NOT RUNNING ON ITS OLD HOST: this command cannot verify it. It is refused while heartbeats
-arrive from that host. It prints what it has verified, what it could not verify, and the age of the data."""
+arrive from that host. It prints what it has verified, what it could not verify, and the age of the data.
+
+In a cluster, use it only if the guest's owner is lost for good, and no failover has happened. It also accepts a former
+owner's own copy. The agent boots the guest. Without etcd, the guest stays unprotected until `cluster recover`."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -27,5 +30,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    print(ownership_commands.failover(args.run_dir, args.state_dir, args.guest, args.namespace))
+    print(override(args.run_dir, args.state_dir, args.guest, args.namespace, failover=True))
     return 0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
+from checkpointd.cluster.overrides import override
 
 if TYPE_CHECKING:
     import argparse
@@ -18,7 +18,10 @@ start gate refuses the guest, this host becomes its owner, and you boot it.
 
 MAKE SURE THAT THE OTHER HOST IS OFF, or is not running the guest: otherwise both copies change (split brain). The
 command queries the secondary on that host, and is refused if it runs the guest or has a replica of it. It prints what
-it has verified, what it could not verify, and the age of the data."""
+it has verified, what it could not verify, and the age of the data.
+
+In a cluster, use it only if etcd is down or frozen, and the standby is lost. The guest then stays unprotected until
+`checkpointd cluster recover`."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -27,5 +30,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    print(ownership_commands.standalone(args.run_dir, args.state_dir, args.guest, args.namespace))
+    print(override(args.run_dir, args.state_dir, args.guest, args.namespace, failover=False))
     return 0

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 CLIENT_PORT: Final = 2379
 TIMEOUT: Final = 1.0  # s per member; a request takes tens of milliseconds, and a failover may be waiting for it
-OPERATIONS_MAX: Final = 128  # in one transaction: etcd's default --max-txn-ops
 _SLOW_FACTOR: Final = 3  # the last attempt gets this many timeouts, so that an overloaded etcd still makes progress
 _RETRY_DELAY: Final = 0.2  # s between two rounds over all members; an election takes 1 to 2 s
 _CONNECTIONS: Final = 32  # kept open per member, for concurrent swaps

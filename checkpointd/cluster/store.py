@@ -24,6 +24,7 @@ from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host, Ide
 from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
+from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -61,8 +62,8 @@ def record_key(uuid: str) -> str:
     return f"{GUESTS}{uuid}/record"
 
 
-def frozen_key(uuid: str | None) -> str:
-    return FROZEN if uuid is None else f"{GUESTS}{uuid}/frozen"
+def frozen_key(uuid: str) -> str:
+    return f"{GUESTS}{uuid}/frozen"
 
 
 # -------------------------------------------------------------------- values
@@ -220,7 +221,7 @@ class ClusterStore(Closing):
                 snapshot = read_snapshot(self.client, pinned, self._snapshot)
             except ForeignClusterError as error:
                 snapshot = read_snapshot(self.client, error.cluster_id)
-            self._restored = _restore_problem(snapshot, pinned)
+            self._restored = restore_problem(snapshot, pinned)
             if self._restored:
                 self._state = self.cached()
                 return replace(self._state or ClusterState(), frozen=self._restored)
@@ -232,16 +233,20 @@ class ClusterStore(Closing):
             self._snapshot = snapshot
             return self._state
 
-    def swap(self, uuid: str, old: ClusterRecord, new: ClusterRecord) -> ClusterRecord:
+    def swap(self, uuid: str, old: ClusterRecord, new: ClusterRecord, *, unfreeze: bool = False) -> ClusterRecord:
         """Replace the guest's record if it equals `old`. Return the record that is now in etcd, which is never `old`.
 
         Raises EtcdError also if the cluster or the guest is frozen, or if `new` names a host that is not a member.
+        `unfreeze`: an operator's override, which also applies to a frozen guest, and unfreezes it.
         """
         conditions = [
-            *(etcd.equals(frozen_key(each), None) for each in (None, uuid)),
+            etcd.equals(FROZEN, None),
+            *([] if unfreeze else [etcd.equals(frozen_key(uuid), None)]),
             *(etcd.exists(host_key(host)) for host in (new.owner, new.standby) if host),
         ]
-        found = self._replace(record_key(uuid), old, new, conditions)
+        found = self._replace(
+            record_key(uuid), old, new, conditions, [etcd.delete(frozen_key(uuid))] if unfreeze else []
+        )
         if found == old:
             raise EtcdError(self._refusal(uuid))
         return found
@@ -269,10 +274,9 @@ class ClusterStore(Closing):
             raise EtcdError(self._refusal(uuid))
         return found
 
-    def freeze(self, reason: Problem, uuid: str | None = None) -> None:
-        """Forbid swaps of one guest, or of all, until `cluster recover`. An earlier reason is kept."""
-        key = frozen_key(uuid)
-        self._write([etcd.equals(key, None)], [etcd.put(key, codec.dumps(reason))])
+    def freeze(self, reason: Problem) -> None:
+        """Forbid all swaps until `cluster recover`. An earlier reason is kept."""
+        self._write([etcd.equals(FROZEN, None)], [etcd.put(FROZEN, codec.dumps(reason))])
 
     def _write(
         self, conditions: Sequence[Clause], changes: Sequence[Clause], otherwise: Sequence[Clause] = ()
@@ -281,13 +285,13 @@ class ClusterStore(Closing):
             raise EtcdError(problem)
         return write(self.client, self.membership.cluster_id, conditions, changes, otherwise)
 
-    def _replace(self, key: str, old: T, new: T, conditions: Sequence[Clause] = ()) -> T:
-        """Compare and swap, and return the value that is now in etcd."""
+    def _replace(self, key: str, old: T, new: T, conditions: Sequence[Clause] = (), also: Sequence[Clause] = ()) -> T:
+        """Compare and swap, with the further changes `also`, and return the value that is now in etcd."""
         known = self._snapshot.values if self._snapshot else {}
         raw = known[key] if decode(type(old), key, known) == old else codec.dumps(old)
         while True:
             change = etcd.put(key, updated(raw, old, new))
-            reply = self._write([etcd.equals(key, raw), *conditions], [change], [etcd.get(key)])
+            reply = self._write([etcd.equals(key, raw), *conditions], [change, *also], [etcd.get(key)])
             if reply.succeeded:
                 return new
             values = reply.ranges[0].values
@@ -333,7 +337,7 @@ class ClusterStore(Closing):
             log.warning("Cannot write %s: %s. The copy of etcd is out of date.", directory / _COPY, error.strerror)
 
 
-def _restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
+def restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
     """Return why a host that has pinned this cluster ID may not use the snapshot, or None."""
     identity = snapshot.identity
     if identity and identity.cluster_id == snapshot.cluster_id:
@@ -346,3 +350,13 @@ def _restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
         "The content of etcd was deleted, or restored from a backup. Running guests continue, but none can fail over.",
         "Run `checkpointd cluster recover` on one host.",
     )
+
+
+def require_related(snapshot: Snapshot, membership: Membership) -> None:
+    """Raise ClusterError if the snapshot is of another cluster: it has hosts, and this host has seen none of them."""
+    hosts = decode_state(snapshot.values).hosts.keys()
+    if hosts and hosts.isdisjoint({membership.host, *(read_copy(membership) or ClusterState()).hosts}):
+        raise ClusterError(
+            "This etcd belongs to another cluster than this host. Nothing was changed. Check its URLs. To move this "
+            "host, run `checkpointd cluster leave` first."
+        )

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 FILES = """\
 /etc/checkpointd.toml     options of the daemons, by role; an example is in /usr/share/doc/checkpointd/examples
-/var/lib/checkpointd      keys, ownership records (guests/) and disk journals (disks/)
+/var/lib/checkpointd      keys, ownership records (guests/), disk journals (disks/), membership (cluster/)
 /run/checkpointd          sockets of running daemons"""
 
 

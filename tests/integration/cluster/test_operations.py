@@ -14,6 +14,7 @@ import pytest
 
 from checkpointd.cli import drain, main
 from checkpointd.cluster import client, operations, problems, store
+from checkpointd.cluster.etcd import put
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.pair_state import pair_state
 from checkpointd.cluster.reports import (
@@ -27,11 +28,12 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
+from checkpointd.cluster.store import frozen_key
 from checkpointd.daemon.history import StateChange
 from checkpointd.demo.etcd import EtcdCluster
 from checkpointd.ha.cluster_record import Cause, StoredRecord
 from checkpointd.ha.ownership import Ownership, Side
-from checkpointd.util import selector
+from checkpointd.util import codec, selector
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import NoSuchDomainError
 from checkpointd.util.problem import Problem
@@ -350,7 +352,9 @@ def test_commands_with_unknown_name_or_unreachable_owner_change_nothing(protecte
 def test_commands_when_frozen_or_without_etcd_change_nothing(
     protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    protected.store.freeze(problems.forced("web"), WEB.uuid)
+    protected.store.client.transaction(
+        (), [put(frozen_key(WEB.uuid), codec.dumps(problems.forced("web")))], cluster_id=None
+    )
     protected.refuses("switchover web", 22, "cluster recover")
     protected.store.freeze(problems.forced("web"))
     for line in CHANGES:

@@ -113,7 +113,7 @@ def test_frozen_cluster_refuses_swaps_and_new_guests(alpha: ClusterStore) -> Non
 
 
 def test_frozen_guest_does_not_affect_others(alpha: ClusterStore) -> None:
-    alpha.freeze(REASON, UUID)
+    execute(alpha, etcd.put(store.frozen_key(UUID), codec.dumps(REASON)))
     with pytest.raises(EtcdError, match=REASON.message):
         alpha.swap(UUID, WEB.record, ALONE)
     assert alpha.swap(DB_UUID, DB.record, ALONE) == ALONE

@@ -117,6 +117,7 @@ def test_installed_package_provides_extensions_cli_completion_and_needrestart_ru
     assert sorted(inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split()) == [
         "--on-peer-loss",
         "standalone",
+        "start",
         "status",
         "trust",
     ]
@@ -129,6 +130,36 @@ def test_installed_package_provides_extensions_cli_completion_and_needrestart_ru
     units = "checkpointd-secondary.service checkpointd-primary@2f1e8a34.service"
     rules = inside(debian, f"perl -e {shlex.quote(ask)} {units}")
     assert rules.splitlines() == [f"{unit} 0" for unit in units.split()]
+
+
+def test_cluster_commands_name_missing_packages_and_work_with_debians(debian: Path) -> None:
+    certificates = "checkpointd cluster certificates alpha=127.0.0.1 --out /root/bundles"
+    join = "checkpointd cluster join --etcd https://127.0.0.1:2379 --name alpha --certificates /root/bundles/alpha"
+    assert "python3-cryptography" in inside(debian, f"! {certificates}", isolated=True)
+    assert "python3-etcd3gw" in inside(debian, "! checkpointd cluster join --etcd http://localhost", isolated=True)
+    inside(
+        debian,
+        "apt-get -q install -y --no-install-recommends python3-cryptography python3-etcd3gw etcd-server etcd-client",
+    )
+    systemctl = debian / "usr/local/bin/systemctl"
+    systemctl.write_text(
+        '#!/bin/sh\n[ "$1" = start ] || exit 0\nset -a\n. /etc/etcd/checkpointd/etcd.env\n'
+        "setpriv --reuid=etcd --regid=etcd --clear-groups etcd >/root/etcd.log 2>&1 &\n"
+    )
+    systemctl.chmod(0o755)
+    script = f"""
+        {certificates}
+        sh /root/bundles/alpha/setup-etcd --replace
+        . /etc/etcd/checkpointd/etcdctl.env
+        etcdctl --dial-timeout=60s --command-timeout=60s endpoint health
+        {join}"""
+    assert "alpha joined (1 host)" in inside(debian, script, isolated=True)
+
+
+def test_package_has_agent_unit_and_manual_pages(package: Path) -> None:
+    files = run("dpkg-deb", "--contents", package)
+    pages = (f"man8/checkpointd-{command}.8.gz" for command in ("agent", "cluster", "protect", "switchover", "drain"))
+    assert [name for name in ("system/checkpointd.service", *pages) if name not in files] == []
 
 
 def test_upgrade_keeps_daemons_running_and_failover_works(debian: Path, later: Path) -> None:

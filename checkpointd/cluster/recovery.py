@@ -1,0 +1,302 @@
+"""`cluster recover`: rebuilds the content of etcd from the hosts, after a restore or an override without quorum.
+
+Only a guest's owner or standby replaces its record, and a new record has no effect until that host has adopted it. So
+the latest record that any host reports is current, provided that both hosts that it names have reported. A guest for
+which that cannot be shown stays frozen.
+
+The records in a restored etcd are no evidence: a swap that has reached it may have lost in the former etcd.
+"""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.cluster import etcd, rpc, store
+from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Identity
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.util import codec
+from checkpointd.util.errors import ClusterError
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from checkpointd.cluster.reports import GuestReport, HostReport
+    from checkpointd.cluster.schema import Host
+    from checkpointd.cluster.store import ClusterStore
+    from checkpointd.ha.cluster_record import HostId
+
+_RETRY: Final = "Then repeat `checkpointd cluster recover`."
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """What the hosts have."""
+
+    reports: Mapping[HostId, HostReport]  # of the hosts that have replied
+    copies: Mapping[HostId, ClusterState]  # their copies of etcd
+
+
+@dataclass(frozen=True, slots=True)
+class GuestPlan:
+    spec: GuestSpec | None  # None: no host has it
+    record: ClusterRecord | None
+    frozen: Problem | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The new content of etcd."""
+
+    hosts: Mapping[HostId, Host]
+    guests: Mapping[str, GuestPlan]  # by UUID; other guests are not changed
+
+
+# -------------------------------------------------------------------- the decision, which is pure
+
+
+def plan(found: ClusterState, evidence: Evidence, *, restored: bool) -> Plan:
+    """Decide what to write. `found`: the content of etcd. Unless it was `restored`, it is trusted, and only frozen
+    guests and overrides are decided.
+    """
+    hosts = _hosts(found, evidence) if restored else found.hosts
+    reports = {host: report for host, report in evidence.reports.items() if host in hosts}
+    uuids = {*found.guests, *found.frozen_guests}
+    uuids.update(uuid for report in reports.values() for uuid, guest in report.guests.items() if guest.stored)
+    if restored:
+        uuids.update(uuid for copy in evidence.copies.values() for uuid in copy.guests)
+    decisions = [_Decision(uuid, found, replace(evidence, reports=reports), hosts, restored) for uuid in sorted(uuids)]
+    return Plan(hosts, {each.uuid: each.decide() for each in decisions if each.is_needed()})
+
+
+def _hosts(found: ClusterState, evidence: Evidence) -> dict[HostId, Host]:
+    """Return the hosts. One that is only in the backup, and has not replied, was removed after the backup."""
+    hosts = {key: host for key, host in found.hosts.items() if key in evidence.reports}
+    for copy in evidence.copies.values():
+        hosts |= copy.hosts
+    hosts |= {key: copy.hosts[key] for key, copy in evidence.copies.items() if key in copy.hosts}
+    names = {host.name for key, host in hosts.items() if key in evidence.reports}  # of reinstalled hosts, too
+    return {key: host for key, host in hosts.items() if key in evidence.reports or host.name not in names}
+
+
+class _Decision:
+    """The plan for one guest."""
+
+    def __init__(
+        self, uuid: str, found: ClusterState, evidence: Evidence, hosts: Mapping[HostId, Host], restored: bool
+    ) -> None:
+        self.uuid, self._found, self._hosts, self._restored = uuid, found, hosts, restored
+        self._up = evidence.reports.keys()
+        self._in_etcd = found.guests.get(uuid)
+        self._copies = {host: copy.guests[uuid] for host, copy in evidence.copies.items() if uuid in copy.guests}
+        self._reports: dict[HostId, GuestReport] = {
+            host: report.guests[uuid] for host, report in evidence.reports.items() if uuid in report.guests
+        }
+        self._stored = {host: report.stored for host, report in self._reports.items() if report.stored}
+        # Of two different records in one term, the adopted one has had an effect, so it comes first.
+        self._records = [each.record for each in self._stored.values()] + [c.record for c in self._copies.values()]
+        if self._in_etcd and not restored:
+            self._records.append(self._in_etcd.record)
+        owned = (stored.record for stored in self._stored.values() if stored.is_owner)
+        self._forced = [record for record in owned if record.cause is Cause.FORCED]
+        intents = [stored.intent for stored in self._stored.values()]
+        self._last_term = max([*(record.term for record in self._records), *intents], default=0)
+
+    def is_needed(self) -> bool:
+        return (
+            self._restored or self._in_etcd is None or self.uuid in self._found.frozen_guests or self._is_overridden()
+        )
+
+    def _is_overridden(self) -> bool:
+        """Return whether a host runs the guest by an override that etcd does not have."""
+        assert self._in_etcd is not None, "is_needed() has checked it"
+        current = self._in_etcd.record
+        return any(
+            each != current and (each.owner != current.owner or each.term >= current.term) for each in self._forced
+        )
+
+    def decide(self) -> GuestPlan:
+        latest = max(self._records, key=lambda record: record.term, default=None)
+        parties = self._parties(latest) if latest else set()
+        if self._in_etcd and self._in_etcd.record.term > self._last_term:  # the hosts that have replied are behind
+            latest = self._in_etcd.record
+            parties |= self._parties(latest)
+        spec = self._spec(latest.owner) if latest else None
+        if latest is None or spec is None:
+            return GuestPlan(spec, latest, _no_spec(self.uuid))
+        if rivals := self._rivals():
+            return GuestPlan(spec, self._unforced() or latest, _conflict(spec.name, self._names(rivals)))
+        if self._forced and (forced := self._forced[0]).term >= latest.term:
+            if all(record == forced or record.term < forced.term for record in self._records):
+                return GuestPlan(spec, forced)
+            return GuestPlan(spec, self._assigned_to(forced.owner))
+        missing = {host for host in parties if host not in self._up or self._has_lost_state(host)}
+        if missing and (spec.desired is not Desired.UNMANAGED or latest.standby):
+            return GuestPlan(spec, latest, _unverified(spec.name, self._names(missing)))
+        if self._forced and latest.owner not in self._stored:  # the later owner's copy was discarded
+            return GuestPlan(spec, self._assigned_to(self._forced[0].owner))
+        return GuestPlan(spec, self._after_intents(latest))
+
+    def _parties(self, record: ClusterRecord) -> set[HostId]:
+        """Return the hosts that may have adopted a successor of `record` as its owner."""
+        parties = {record.owner}
+        if record.standby and record.standby in self._hosts:  # a removed host could not swap
+            parties.add(record.standby)
+        owner = self._reports.get(record.owner)
+        if record.previous and owner and owner.never_ran and self._has_intent(record.owner, record):
+            parties.add(record.previous)  # the guest may have been relinquished
+        return parties
+
+    def _has_lost_state(self, host: HostId) -> bool:
+        return host in self._reports and self._reports[host].restored
+
+    def _has_intent(self, host: HostId | None, record: ClusterRecord) -> bool:
+        return host is not None and host in self._stored and self._stored[host].intent > record.term
+
+    def _rivals(self) -> set[HostId]:
+        """Return the hosts that have each become the owner independently, one of them by an override."""
+        for forced in self._forced:
+            overridden = forced.term - OVERRIDE_TERM_STEP  # the last term that its host had adopted
+            owners = {host for host, each in self._stored.items() if each.is_owner and each.record.term > overridden}
+            if len(owners) > 1:
+                return owners
+        return set()
+
+    def _unforced(self) -> ClusterRecord | None:
+        """Return a record for etcd that decides no conflict: its latest one, as far as that is known."""
+        known = [copy.record for copy in self._copies.values()]
+        if self._in_etcd and not self._restored:
+            known.append(self._in_etcd.record)
+        return max(known, key=lambda record: record.term, default=None)
+
+    def _after_intents(self, latest: ClusterRecord) -> ClusterRecord:
+        """Use up the term of a stored intent. Its swap may have succeeded, so the term must not get another record."""
+        if self._has_intent(latest.owner, latest):
+            return self._assigned_to(latest.owner)
+        if latest.standby and self._has_intent(latest.standby, latest):
+            return replace(latest.next(latest.standby, None, Cause.FAILOVER), previous=latest.owner)
+        return latest
+
+    def _assigned_to(self, owner: HostId) -> ClusterRecord:
+        last = max(self._last_term, self._in_etcd.record.term if self._in_etcd else 0)
+        return ClusterRecord(last + OVERRIDE_TERM_STEP, owner, None, Cause.FORCED)
+
+    def _spec(self, owner: HostId) -> GuestSpec | None:
+        if self._in_etcd and not self._restored:
+            return self._in_etcd.spec
+        known = [self._copies[owner]] if owner in self._copies else []
+        known += [*self._copies.values(), *([self._in_etcd] if self._in_etcd else [])]
+        if known:
+            return replace(max(known, key=lambda guest: guest.record.term).spec, move_to=None)
+        info = self._reports[owner].info if owner in self._reports else None
+        return GuestSpec(info=info) if info else None
+
+    def _names(self, hosts: Iterable[HostId]) -> str:
+        return " and ".join(sorted(self._hosts[host].name if host in self._hosts else host for host in hosts))
+
+
+def _unverified(name: str, hosts: str) -> Problem:
+    return Problem(
+        "recovery-incomplete",
+        f"The owner of {name} is unknown without the records of {hosts}, so it cannot change.",
+        f"Start the agent on {hosts}. {_RETRY} If a host or its state is lost for good, run `checkpointd failover "
+        f"{shlex.quote(name)} --force` on the host that has the current copy.",
+    )
+
+
+def _conflict(name: str, hosts: str) -> Problem:
+    return Problem(
+        "recovery-conflict",
+        f"After an override, {hosts} have each become the owner of {name}. This is a split brain.",
+        f"On the host whose data is to be lost, destroy the guest and run `checkpointd discard {shlex.quote(name)}`. "
+        + _RETRY,
+    )
+
+
+def _no_spec(uuid: str) -> Problem:
+    return Problem(
+        "recovery-incomplete",
+        f"Neither etcd nor a host that has replied has the definition and the record of the guest {uuid}.",
+        f"Start the guest or the agent on its host. {_RETRY}",
+    )
+
+
+# -------------------------------------------------------------------- the driver
+
+
+def gather(client: rpc.RpcClient, hosts: Iterable[Host], timeout: float = rpc.TIMEOUT) -> Evidence:
+    """Query these hosts, and all further ones that their copies name."""
+    reports: dict[HostId, HostReport] = {}
+    copies: dict[HostId, ClusterState] = {}
+    asked: set[Host] = set()
+    pending = list(hosts)
+    while batch := {host.id: host for host in pending if host not in asked and host.id not in reports}:
+        asked.update(batch.values())
+        replied = rpc.fetch_reports(client, batch.values(), timeout)
+        for host, reply in client.call_all([batch[host] for host in replied], "cached_state", timeout=timeout).items():
+            with suppress(codec.CodecError):  # also raised if the reply is an error
+                copies[host] = codec.decode(ClusterState | None, reply, lenient=True) or ClusterState()
+                reports[host] = replied[host]
+                pending += copies[host].hosts.values()
+    return Evidence(reports=reports, copies=copies)
+
+
+def recover(cluster: ClusterStore, client: rpc.RpcClient, timeout: float = rpc.TIMEOUT) -> Plan | None:
+    """Write the plan(), and return it; None: there was nothing to recover. `timeout`: s for each reply of an agent.
+
+    Raises ClusterError. The cluster is unfrozen by the last transaction, so an interrupted run can be repeated.
+    """
+    membership = cluster.membership
+    try:
+        snapshot = store.read_snapshot(cluster.client, membership.cluster_id)
+    except etcd.ForeignClusterError as error:
+        snapshot = store.read_snapshot(cluster.client, error.cluster_id)
+    found, identity = store.decode_state(snapshot.values), snapshot.identity
+    untrusted = store.restore_problem(snapshot, membership.cluster_id) is not None
+    if untrusted:
+        store.require_related(snapshot, membership)
+    # A host that has missed an earlier recovery may find a consistent etcd that does not list its pinned ID.
+    consistent = identity is not None and identity.cluster_id == snapshot.cluster_id
+    restored = not consistent or found.frozen is not None or (untrusted and membership.host not in found.hosts)
+
+    own = cluster.cached() or ClusterState()
+    evidence = gather(client, [*found.hosts.values(), *own.hosts.values()], timeout)
+    if membership.host not in evidence.reports:
+        raise ClusterError(
+            "This host's agent does not reply. Nothing was changed. Start checkpointd.service, and retry."
+        )
+    result = plan(found, evidence, restored=restored)
+    if not (restored or untrusted or result.guests):
+        return None
+
+    for uuid, guest in result.guests.items():
+        values = {store.spec_key(uuid): guest.spec, store.record_key(uuid): guest.record}
+        _write(
+            cluster,
+            snapshot,
+            {key: value for key, value in values.items() if value} | {store.frozen_key(uuid): guest.frozen},
+        )
+    for host in {*found.hosts, *result.hosts} if restored else ():
+        _write(cluster, snapshot, {store.host_key(host): result.hosts.get(host)})
+    earlier = {membership.cluster_id, *((identity.cluster_id, *identity.predecessors) if identity else ())}
+    identity = Identity(snapshot.cluster_id, tuple(sorted(earlier - {snapshot.cluster_id})))
+    _write(cluster, snapshot, {store.IDENTITY: identity, store.FROZEN: None})
+    cluster.read()  # pins the new ID here; each agent does so at its next read
+    client.call_all([host for host in result.hosts.values() if host.id in evidence.reports], "wake", timeout=timeout)
+    return result
+
+
+def _write(cluster: ClusterStore, snapshot: store.Snapshot, values: Mapping[str, object]) -> None:
+    """Set these keys in one transaction, provided that they are as in the snapshot. None deletes a key."""
+    changes = [
+        etcd.delete(key) if value is None else etcd.put(key, codec.dumps(value))
+        for key, value in values.items()
+        if (key in snapshot.values if value is None else store.decode(type(value), key, snapshot.values) != value)
+    ]
+    conditions = [etcd.equals(key, snapshot.values.get(key)) for key in {*values, store.IDENTITY, store.FROZEN}]
+    if changes and not store.write(cluster.client, snapshot.cluster_id, conditions, changes).succeeded:
+        raise ClusterError("etcd was changed during the recovery, which is incomplete. Repeat the command.")

@@ -1,0 +1,173 @@
+"""`cluster certificates`, and its script setup-etcd, which starts real members here."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from checkpointd.cli.main import main
+from checkpointd.cluster import etcd
+from checkpointd.cluster.etcd import EtcdClient, EtcdError
+from tests.support.processes import TIMEOUT, send_signal, until
+
+# Runs etcd with the environment file that the unit's drop-in names.
+SYSTEMCTL = """#!/bin/sh
+case $1 in
+start)
+    set -a
+    . "$(sed -n 's/^EnvironmentFile=\\(..*\\)/\\1/p' "$DESTDIR/etc/systemd/system/etcd.service.d/checkpointd.conf")"
+    flock --no-fork "$DESTDIR/lock" etcd >>"$DESTDIR/log" 2>&1 &
+    echo $! >"$DESTDIR/pid"
+    ;;
+stop)
+    [ ! -e "$DESTDIR/pid" ] || kill -9 "$(cat "$DESTDIR/pid")"
+    rm -f "$DESTDIR/pid"
+    flock "$DESTDIR/lock" true
+    ;;
+esac
+"""
+
+
+@dataclass
+class Machines:
+    """Root directories of machines, each with a loopback address that no other test process uses."""
+
+    directory: Path
+
+    def address(self, name: str) -> str:
+        pid = os.getpid()
+        return f"127.{pid >> 8 & 255 or 1}.{pid & 255}.{10 + 'abcd'.index(name)}"
+
+    def certificates(self, members: str, *clients: str) -> int:
+        machines = [f"{name}={self.address(name)}" for name in members]
+        return main(["cluster", "certificates", *machines, *clients, "--out", str(self.directory / "out")])
+
+    def shell(self, name: str, script: str) -> subprocess.CompletedProcess[str]:
+        root = self.directory / name
+        (root / "var/lib/etcd").mkdir(parents=True, exist_ok=True)
+        environment = {"PATH": f"{self.directory}/bin:{os.environ['PATH']}", "DESTDIR": str(root)}
+        return subprocess.run(
+            ["sh", "-ec", script], env=environment, cwd=self.directory, capture_output=True, text=True, check=False
+        )
+
+    def setup(self, name: str, options: str = "") -> subprocess.CompletedProcess[str]:
+        return self.shell(name, f"sh out/{name}/setup-etcd {options}")
+
+    def etcdctl(self, name: str, arguments: str) -> subprocess.CompletedProcess[str]:
+        return self.shell(name, f". {name}/etc/etcd/checkpointd/etcdctl.env; etcdctl {arguments}")
+
+    def request(self, member: str, bundle: str, operation: etcd.Clause) -> etcd.Reply:
+        replies = []
+        with EtcdClient([f"https://{self.address(member)}"], self.directory / "out" / bundle) as client:
+
+            def attempt() -> bool:
+                with suppress(EtcdError):
+                    replies.append(client.transaction((), [operation], cluster_id=None))
+                return bool(replies)
+
+            until(attempt, f"a reply from {member}", 2 * TIMEOUT)
+        return replies[0]
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    (tmp_path / "bin").mkdir()
+    for name, script in (("systemctl", SYSTEMCTL), ("chown", "#!/bin/sh\n")):
+        (tmp_path / "bin" / name).write_text(script)
+        (tmp_path / "bin" / name).chmod(0o755)
+    yield Machines(tmp_path)
+    for file in tmp_path.glob("*/pid"):
+        send_signal(int(file.read_text()), signal.SIGKILL)
+
+
+def start_three(machines: Machines) -> str:
+    """Set up three members, store a key, and return the cluster ID."""
+    assert machines.certificates("abc") == 0
+    for name in "abc":
+        result = machines.setup(name)
+        assert result.returncode == 0, result.stderr
+    return machines.request("a", "b", etcd.put("/key", b"old")).cluster_id
+
+
+@pytest.mark.slow
+def test_three_members_start_from_bundles_and_accept_later_host(machines: Machines) -> None:
+    cluster_id = start_three(machines)
+    assert list(machines.directory.glob("out/*/token")) == []
+    assert "TOKEN" not in (machines.directory / "a/etc/etcd/checkpointd/etcd.env").read_text()
+    assert machines.certificates("", "later") == 0
+    assert machines.shell("c", "systemctl stop etcd; systemctl start etcd").returncode == 0
+    reply = machines.request("c", "later", etcd.get("/key"))
+    assert (reply.cluster_id, reply.ranges[0].values) == (cluster_id, {"/key": b"old"})
+    assert "already set up" in machines.setup("a").stderr
+    anonymous = f"--endpoints=https://{machines.address('a')}:2379 --cacert=out/a/ca.crt --command-timeout=1s"
+    assert machines.shell("a", f"etcdctl {anonymous} get /key").returncode
+
+
+@pytest.mark.campaign
+def test_documented_restore_and_member_replacement_work(machines: Machines) -> None:
+    cluster_id = start_three(machines)
+    assert machines.etcdctl("a", "snapshot save backup").returncode == 0
+    machines.request("a", "a", etcd.put("/key", b"new"))
+    for name in "abc":
+        machines.shell(name, "systemctl stop etcd")
+    for name in "abc":
+        result = machines.setup(name, "--restore backup")
+        assert result.returncode == 0, result.stderr
+    reply = machines.request("b", "b", etcd.get("/key"))
+    assert reply.cluster_id != cluster_id
+    assert reply.ranges[0].values == {"/key": b"old"}
+    assert list(machines.directory.glob("a/var/lib/etcd/checkpointd.old.*/checkpointd/member/wal"))
+
+    machines.shell("c", "systemctl stop etcd")
+    lost = next(line for line in machines.etcdctl("a", "member list").stdout.splitlines() if ", c, " in line)
+    until(lambda: not machines.etcdctl("a", f"member remove {lost.partition(',')[0]}").returncode, "the removal")
+    add = f"member add d --peer-urls=https://{machines.address('d')}:2380"
+    until(lambda: not machines.etcdctl("a", add).returncode, "the addition")
+    assert machines.certificates("abd") == 0
+    assert machines.setup("d").returncode == 0
+    assert machines.request("d", "d", etcd.get("/key")).cluster_id == reply.cluster_id
+
+
+@pytest.mark.parametrize("used", ["etc/default/etcd", "etc/systemd/system/etcd.service.d/own.conf"])
+def test_setup_with_etcd_in_use_changes_nothing(machines: Machines, used: str) -> None:
+    machines.certificates("a")
+    file = machines.directory / "a" / used
+    file.parent.mkdir(parents=True)
+    file.write_text("# a comment\nETCD_NAME=own\n")
+    assert "--replace" in machines.setup("a").stderr
+    assert not (machines.directory / "a/etc/etcd").exists()
+
+
+@pytest.mark.parametrize(("etcdctl", "accepted"), [("true", True), ("echo /key", False), ("exit 1", False)])
+def test_setup_replaces_default_member_only_if_empty(machines: Machines, etcdctl: str, accepted: bool) -> None:
+    machines.certificates("a")
+    (machines.directory / "a/var/lib/etcd/default").mkdir(parents=True)
+    (machines.directory / "bin/etcdctl").write_text(f"#!/bin/sh\n{etcdctl}\n")
+    (machines.directory / "bin/etcdctl").chmod(0o755)
+    assert (machines.setup("a").returncode == 0) == accepted
+    assert (machines.directory / "a/var/lib/etcd/default").exists()
+
+
+@pytest.mark.parametrize("arguments", ["a=host", "a=0.0.0.0", "a=::1 a=::2", "a=::1 b=::1", "ca=::1", "../a=::1", "a"])
+def test_certificates_with_bad_input_writes_nothing(machines: Machines, arguments: str) -> None:
+    assert machines.certificates("", *arguments.split()) == 2
+    assert not (machines.directory / "out").exists()
+
+
+def test_certificates_again_changes_no_file_and_keeps_keys_private(machines: Machines) -> None:
+    out = machines.directory / "out"
+    machines.certificates("ab")
+    shutil.rmtree(out / "b")
+    before = {file: file.read_bytes() for file in out.glob("*/*")}
+    assert machines.certificates("ab") == 0
+    assert {file: file.read_bytes() for file in before} == before
+    assert not (out / "b/token").exists()
+    assert [path for path in out.rglob("*") if path.stat().st_mode & 0o077] == []
