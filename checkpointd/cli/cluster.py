@@ -10,7 +10,7 @@ from typing import Final
 
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
-from checkpointd.cluster import etcd, hosts, recovery, rpc
+from checkpointd.cluster import etcd, hosts, recovery, rpc, services
 from checkpointd.cluster.client import ClusterClient
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
@@ -117,6 +117,7 @@ def run(args: argparse.Namespace) -> int:
         hosts.leave(
             cluster, args.run_dir, lambda: _systemctl("disable", "--now") if _has_unit(args.state_dir) else None
         )
+        services.stop_secondary(args.run_dir)
         print(f"{membership.name} has left the cluster. Its volumes were kept.")
         return 0
 

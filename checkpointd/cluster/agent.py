@@ -433,6 +433,8 @@ class Agent(Closing):
                 self._events.term_began(self._cache.state, uuid, before.record if before else None, guest.stored.record)
 
     def _ensure_secondary(self) -> None:
+        if Membership.load(self._options.state_dir) is None:
+            return  # `cluster leave` has stopped it
         problem = self._local.ensure_secondary()
         self._log_once("secondary", str(problem) if problem else None)
 

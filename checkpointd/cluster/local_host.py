@@ -314,10 +314,6 @@ class LocalHost:
             self._services.start(SECONDARY, self._secondary_options())
         return problem
 
-    def stop_secondary(self) -> None:
-        """Have the secondary exit, once this host has left the cluster. Does not wait. Raises DaemonError."""
-        self._services.stop(SECONDARY)
-
     def _is_own(self, secondary: DaemonEntry) -> bool:
         return secondary.id == str(self._host.control_port)
 
@@ -339,7 +335,7 @@ class LocalHost:
         return options.load(SecondaryOptions, argparse.Namespace(), os.environ | variables(self._secondary_options()))
 
     def _daemon(self, service: Service) -> DaemonEntry | None:
-        """Return the registration of a daemon, whoever has started it."""
+        """Return the registration of a daemon, also of one that the agent has not started."""
         role = "secondary" if service.uuid is None else "primary"
         entries = registry.running(self._run_dir)
         return next((entry for entry in entries if entry.role == role and service.uuid in (None, entry.id)), None)
@@ -378,7 +374,7 @@ class LocalHost:
                 permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address)
             case a.Unmanage():
                 if self.records.load(uuid).cluster:
-                    self._services.stop(Service(uuid))  # there is no engine, but its options may be left
+                    self._services.kill(Service(uuid))  # there is no engine, but its options may be left
                 permits.unmanage(self.records, self._run_dir, uuid)
             case a.StartEngine(spec=spec):
                 self._start_engine(uuid, spec)
@@ -520,7 +516,7 @@ class LocalHost:
         info, reason = ended
         # Otherwise the domain would be destroyed, and the gate would refuse the next one.
         if reason is EndReason.REBOOT and (
-            refusal := start_gate.check(self.records, self.records.load(uuid), StartAttempt(""))
+            refusal := start_gate.check(self.records, self.records.load(uuid), StartAttempt(""), self._run_dir)
         ):
             raise OwnershipError(f"The reboot is blocked: {refusal}")
         self.hypervisor.handle_shutdown(info, reason)

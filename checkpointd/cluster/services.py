@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
-from checkpointd.daemon import paths
+from checkpointd.daemon import paths, registry
 from checkpointd.daemon.options import ENVIRONMENT_PREFIX
 from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError
-from checkpointd.util.proc import HostIdentity, identify, is_alive, kill, kill_and_wait
+from checkpointd.util.proc import HostIdentity, boot_id, identify, is_alive, kill, kill_and_wait
 from checkpointd.util.spawn import last_message, module_command, start_detached
 
 if TYPE_CHECKING:
@@ -65,10 +65,6 @@ class Services(Protocol):
 
     def kill(self, service: Service) -> None:
         """Kill a service without a clean shutdown, and wait for its exit. Idempotent. Raises DaemonError."""
-        ...
-
-    def stop(self, service: Service) -> None:
-        """Ask a service to shut down cleanly, without waiting for it. Idempotent. Raises DaemonError."""
         ...
 
     def last_error(self, service: Service) -> str:
@@ -126,10 +122,6 @@ class ChildServices:
             kill_process(process)
         (self._directory / f"{service.name}.pid").unlink(missing_ok=True)
 
-    def stop(self, service: Service) -> None:
-        if process := self._process(service):
-            kill(process, signal.SIGTERM)
-
     def last_error(self, service: Service) -> str:
         return f"{last_message(self._log(service))} See {self._log(service)}.".lstrip()
 
@@ -173,7 +165,9 @@ class SystemdServices:
         # the automatic restart, and its SIGTERM finds no process.
         with suppress(DaemonError):  # the unit has no main process
             _run("systemctl", "kill", "--kill-who=main", "--signal=SIGKILL", service.unit)
-        self.stop(service)
+        # The job is not awaited: while the host shuts down, it is ordered after the agent's own exit.
+        _run("systemctl", "stop", "--no-block", service.unit)
+        (self._directory / f"{service.name}.env").unlink(missing_ok=True)
         deadline = time.monotonic() + KILL_TIMEOUT
         while self.exists(service):  # until `checkpointd recover` has run
             if time.monotonic() >= deadline:
@@ -182,11 +176,6 @@ class SystemdServices:
                 )
             time.sleep(STOP_POLL)
 
-    def stop(self, service: Service) -> None:
-        # The job is not awaited: while the host shuts down, it is ordered after the agent's own exit.
-        _run("systemctl", "stop", "--no-block", service.unit)
-        (self._directory / f"{service.name}.env").unlink(missing_ok=True)
-
     def last_error(self, service: Service) -> str:
         message = ""
         with suppress(DaemonError):  # these fields match the output of the unit's processes, and not systemd's own
@@ -194,6 +183,16 @@ class SystemdServices:
             lines = _run("journalctl", "--boot", "--lines=20", "--output=cat", *matches).replace("\n  ", " ")
             message = next((line for line in reversed(lines.splitlines()) if line.startswith("checkpointd")), "")
         return f"{message} See `journalctl -u {service.unit}`.".lstrip()
+
+
+def stop_secondary(run_dir: Path) -> None:
+    """Have the secondary shut down cleanly, and remove the cluster's options for it. Does not wait. systemd does not
+    restart it after that exit. Raises DaemonError.
+    """
+    (run_dir / "services" / f"{SECONDARY.name}.env").unlink(missing_ok=True)
+    for entry in registry.running(run_dir):
+        if entry.role == "secondary":
+            kill(HostIdentity(boot_id(), entry.pid, entry.start_time), signal.SIGTERM)
 
 
 def kill_process(process: HostIdentity, grace: float = 0.0) -> None:

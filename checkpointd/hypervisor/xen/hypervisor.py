@@ -210,7 +210,6 @@ class XenHypervisor:
 
     def boot(self, info: DomainInfo, state_dir: Path) -> None:
         """See Hypervisor. The hotplug scripts run the start gate, with this host's state directory."""
-        self.require_allowed(info)
         domains = self._xl_domains()
         # The warm domain of a dead secondary has the guest's name and UUID.
         UuidReservation(domains, IncomingFiles(self._run_dir / "xen"), info.uuid, XlTimeouts()).cancel()

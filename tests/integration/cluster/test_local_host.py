@@ -18,7 +18,7 @@ from checkpointd.cluster import admission
 from checkpointd.cluster.local_host import LocalHost
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
-from checkpointd.cluster.services import SECONDARY
+from checkpointd.cluster.services import SECONDARY, stop_secondary
 from checkpointd.daemon import registry
 from checkpointd.demo.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
@@ -295,7 +295,7 @@ def test_secondary_is_found_by_next_agent_and_its_failure_is_reported(site: Site
     host.restart_agent()
     host.start_secondary()
     assert host.pid("secondary") == pid
-    host.local.stop_secondary()
+    stop_secondary(host.run_dir)
     until(lambda: not state_of(pid), "its exit")
 
 

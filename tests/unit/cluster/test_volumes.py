@@ -106,7 +106,7 @@ def test_overwrite_leaves_the_guests_own_disks_to_the_generations(standby: Stand
     assert standby.snapshot() == before
 
 
-def test_lack_of_space_leaves_nothing(standby: Standby) -> None:
+def test_insufficient_space_leaves_nothing(standby: Standby) -> None:
     with pytest.raises(VolumeError, match="MiB are free"):
         standby.provide(replace(standby.info, disks={"a": SIZE, "b": 1 << 60}))
     assert standby.snapshot() == ({}, [])

@@ -11,6 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from checkpointd.cluster import actions as a
+from checkpointd.cluster import local_host
+from checkpointd.cluster.local_host import LocalHost
+from checkpointd.cluster.reports import GuestReport
+from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
 from checkpointd.hypervisor.xen import inspection, versions
@@ -19,7 +25,7 @@ from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
-from checkpointd.hypervisor.xen.toolstack import lifecycle
+from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements
 from checkpointd.net import state as output_state
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
 from checkpointd.util.proc import HostIdentity, identify
@@ -247,3 +253,94 @@ def test_free_memory_is_the_smaller_one(
     monkeypatch.setattr(hypervisors, "available_memory", lambda: dom0_free)
     monkeypatch.setattr(inspection, "free_memory", lambda: xen_free)
     assert hypervisor.free_memory() == 1
+
+
+# -------------------------------------------------------------------- through LocalHost
+
+HOST = Host(name="alpha", key="a", address="192.0.2.1", agent_port=1, control_port=2, bulk_port=3)
+OWNER = replace(HOST, name="beta", key="b")
+
+
+@pytest.fixture
+def local(hypervisor: XenHypervisor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalHost:
+    monkeypatch.setattr(local_host, "choose_hypervisor", lambda *_: hypervisor)
+    monkeypatch.setattr(inspection, "free_memory", lambda: 1 << 30)
+    monkeypatch.setenv("CHECKPOINTD_DISK_JOURNAL", "1MiB")
+    return LocalHost(run_dir=tmp_path, state_dir=tmp_path / "state", host=HOST)
+
+
+def own(local: LocalHost) -> None:
+    assert local.execute(a.Adopt(UUID, ClusterRecord(1, HOST.id, None, Cause.PROTECT), None)) is None
+
+
+def guest(local: LocalHost) -> GuestReport:
+    return local.observe(ClusterState()).guests[UUID]
+
+
+def test_domain_that_dead_engine_left_suspended_is_held_and_resumed(
+    dom0: Dom0, local: LocalHost, tmp_path: Path
+) -> None:
+    own(local)
+    dom0.stop(SUSPEND)
+    assert not guest(local).held, "`xl save` has suspended it"
+    engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, DEAD))
+    assert guest(local).held
+    assert local.execute(a.ResumeGuest(UUID)) is None
+    assert not dom0.suspended
+
+
+def test_hypervisor_error_makes_domain_unknown(
+    local: LocalHost, hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail() -> None:
+        raise HypervisorError("Cannot connect to xenstored.")
+
+    own(local)
+    monkeypatch.setattr(hypervisor, "guests", fail)
+    assert (guest(local).domain, local.observe(ClusterState()).free_memory) == (DomainState.UNKNOWN, 0)
+
+
+@pytest.mark.parametrize("action", ["restart", "preserve"])
+def test_complete_shutdown_applies_on_reboot_only_with_permit(
+    dom0: Dom0, local: LocalHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    config = {"c_info": {"type": "pvh"}, "on_reboot": action}
+    script(tmp_path / "xl", f"echo '{json.dumps([{'domid': DOMID, 'config': config}])}'")
+    monkeypatch.setitem(lifecycle.handle_shutdown.__kwdefaults__ or {}, "limit", 0)
+    restarts: list[object] = []
+    monkeypatch.setattr(lifecycle.XlToolstack, "restart", lambda *_: restarts.append(dom0.reset()) or DOMID)  # type: ignore[func-returns-value]
+    own(local)
+    (permit,) = (tmp_path / "permits").iterdir()
+    permit.rename(tmp_path / "permit")
+    dom0.stop(REBOOT)
+    assert "The reboot is blocked" in str(local.execute(a.CompleteShutdown(UUID)))
+    (tmp_path / "permit").rename(permit)
+    problem = local.execute(a.CompleteShutdown(UUID))
+    assert (len(restarts), "preserves it" in str(problem)) == ((1, False) if action == "restart" else (0, True))
+
+
+def test_prepare_standby_creates_volume_only_if_all_checks_pass(
+    dom0: Dom0, local: LocalHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = tmp_path / "shop.img"
+    disks = [{"vdev": "xvda", "pdev_path": str(volume), "script": "block-checkpointd", "readwrite": 1, "format": "raw"}]
+    config = {
+        "xen": "4.17",
+        "xl": json.dumps({"c_info": {"type": "pvh"}, "disks": disks}),
+        "volumes": '{"xvda":[4096,512,""]}',
+    }
+
+    def refusal(**changes: str) -> str | None:
+        info = replace(info_of(), config={**config, **changes}, disks={"xvda": 4096})
+        problem = local.prepare_standby(GuestSpec(info=info), OWNER)
+        assert volume.exists() == bool(local.records.uuids()) == (problem is None)
+        return problem.code if problem else None
+
+    assert refusal() == "guest-on-peer"
+    dom0.guest.gone = True
+    assert refusal(xen="4.20") == "peer-xen-older"
+    assert refusal(volumes='{"xvda":[4096,4096,""]}') == "disks-unusable"
+    monkeypatch.setattr(requirements, "missing", lambda *_: ["the bridge xenbr0"])
+    assert refusal() == "requirements-missing"
+    monkeypatch.setattr(requirements, "missing", lambda *_: [])
+    assert refusal() is None
