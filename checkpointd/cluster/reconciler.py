@@ -254,7 +254,7 @@ class _GuestStep:
         self.local = step.view.local.guests.get(uuid, NO_REPORT)
         self.drain = step.member.drain if step.member else None
         self._frozen = step.view.cluster.frozen_guests.get(uuid)
-        self._obstacle = self._frozen or step.obstacle or step.view.cluster.frozen_guests.get(uuid)
+        self._obstacle = self._frozen or step.obstacle
         term = self.local.stored.record.term if self.local.stored else 0
         if memory.in_term.term != term:
             memory.in_term = _TermMemory(term)
