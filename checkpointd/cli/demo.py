@@ -22,10 +22,15 @@ guest's host in the middle of an epoch, and let the secondary fail over.
 
 The demo then verifies that the guest's memory and disk are identical to a replay of its input log, that no client has
 lost an acknowledged write, and that the guest boots from the secondary's disk with every flushed write. It takes about
-twenty seconds, and removes its files. The exit code is 0 only if all checks pass."""
+twenty seconds, and removes its files. The exit code is 0 only if all checks pass.
+
+With --cluster, it runs three hosts and three etcd members instead. One host loses power, the guest fails over and is
+protected again without a command, the host returns, and a switchover moves the guest back. This needs etcd (Debian:
+etcd-server)."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--cluster", action="store_true", help="show a cluster of three hosts instead of a pair")
     parser.add_argument(
         "--interval",
         type=units.parse_duration,
@@ -51,8 +56,9 @@ def _size(text: str) -> str:
 
 
 def run(args: argparse.Namespace) -> int:
-    from checkpointd.demo import scenario  # slow to import: not for --help
+    from checkpointd.demo import cluster, scenario  # slow to import: not for --help
 
+    demo = cluster.run if args.cluster else scenario.run
     seed = secrets.randbits(31) if args.seed is None else args.seed
     below = _short(args.work_dir)
     try:
@@ -63,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(f"Cannot create {error.filename}: {error.strerror}. Choose another --work-dir.") from error
     try:
         with exit_on_signal():
-            result = scenario.run(directory, interval=args.interval, memory=args.memory, seed=seed, output=_print)
+            result = demo(directory, interval=args.interval, memory=args.memory, seed=seed, output=_print)
     finally:
         if args.keep:
             _print(f"Logs, keys and input logs are in {directory}")

@@ -100,12 +100,18 @@ def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, in
 
 
 def prove_guest(run_dir: Path, domid: int, *, namespace: str = "secondary") -> ProofResult:
-    """Compare a running guest, and its disk if it has one, with its replay. Leaves the guest paused."""
-    hypervisor = EmbeddedHypervisor(namespace, run_dir)
+    """Apply prove_domain() to the guest of a pair, which has failed over at most once."""
+    return prove_domain(EmbeddedHypervisor(namespace, run_dir), domid, input_logs(run_dir, domid, namespace))
+
+
+def prove_domain(hypervisor: EmbeddedHypervisor, domid: int, logs: Sequence[Path]) -> ProofResult:
+    """Compare a running guest without an engine, and its disk if it has one, with a replay of `logs`, oldest first.
+    Leaves the guest paused.
+    """
     snapshot, step = read_guest(hypervisor, domid)
     volume = hypervisor.volumes(hypervisor.find(domid=domid)).get(DISK)
     try:
-        return snapshot.against(input_logs(run_dir, domid, namespace), step, volume)
+        return snapshot.against(logs, step, volume)
     finally:
         snapshot.close()
 

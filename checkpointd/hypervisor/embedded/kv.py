@@ -294,6 +294,11 @@ class KvLoad(threading.Thread):
         self._longest = max(self._longest, time.monotonic() - began)
         self._checker.answer(verb, key, value, answer)
 
+    def take_longest_wait(self) -> float:
+        """Return the longest wait for an answer in seconds, and start that measurement again."""
+        longest, self._longest = self._longest, 0.0
+        return longest
+
     def stop(self) -> LoadReport:
         """Stop the load, read every key once more, and return the report."""
         self._stopping.set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -64,6 +65,18 @@ def test_demo_interrupted_exits_and_cleans_up(short: Path, number: signal.Signal
     until(
         lambda: not users_of(short), "the end of all that it started"
     )  # a prepared guest process exits without a signal
+
+
+@pytest.mark.slow
+def test_cluster_demo_moves_the_guest_twice_and_loses_nothing(short: Path) -> None:
+    command = [sys.executable, "-m", "checkpointd.cli.main", "demo", "--cluster", "--json", "--work-dir", str(short)]
+    done = subprocess.run([*command, "--memory", "8MiB"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = json.loads(done.stdout.splitlines()[-1])
+    assert (result["ok"], result["violations"], result["memory_difference"]) == (True, [], "")
+    assert result["hosts"] in (["alpha", "beta", "alpha"], ["alpha", "gamma", "alpha"])
+    assert list(short.iterdir()) == []
+    assert users_of(short) == []
 
 
 def test_demo_ctrl_c_that_reaches_the_guest_first_is_reported_as_an_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:

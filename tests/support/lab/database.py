@@ -34,6 +34,7 @@ MODULES = ("xen-blkfront", "xen-netfront", "ext4")
 UUID = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
 DRIVE = "/dev/nvme0n1"  # in dom0 of either host
 MEMORY = 192  # MiB
+BOOTED = 600.0  # s from `xl create` until the database accepts connections
 UNPLUGGED = 60  # s; dom0 detaches a drive in milliseconds on real hosts
 
 
@@ -82,17 +83,28 @@ def _build(directory: Path) -> Path:
     return made
 
 
+def put_ramdisk(host: Machine) -> None:
+    """Install the guest's ramdisk on a running host."""
+    record = host.record
+    assert record, host.name
+    with tempfile.TemporaryDirectory() as directory:
+        tree, initrd = Path(directory) / "tree", Path(directory) / f"{DATABASE.name}.initrd"
+        ramdisk.plant(tree, Path(record.facts["image"]) / "root", FILES / "init", MODULES)
+        initrd.write_bytes(ramdisk.pack(tree))
+        host.put("/root", initrd)
+
+
+def built_in(drive: Path) -> list[str]:
+    """Return QEMU's arguments for a host that boots with the file `drive` as DRIVE."""
+    name = DATABASE.name
+    return ["-drive", f"if=none,id={name},file={drive},format=raw", "-device", f"nvme,drive={name},serial={name}"]
+
+
 @contextmanager
 def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
     """Hot-plug the file `drive` into a running host as DRIVE, and install the guest's ramdisk."""
     name = DATABASE.name
-    record = host.record
-    assert record, host.name
-    with tempfile.TemporaryDirectory() as directory:
-        tree, initrd = Path(directory) / "tree", Path(directory) / f"{name}.initrd"
-        ramdisk.plant(tree, Path(record.facts["image"]) / "root", FILES / "init", MODULES)
-        initrd.write_bytes(ramdisk.pack(tree))
-        host.put("/root", initrd)
+    put_ramdisk(host)
     host.monitor(f"drive_add 0 if=none,id={name},file={drive},format=raw")
     if output := host.monitor(f"device_add nvme,id={name},drive={name},serial={name}"):
         raise LabError(f"host {host.name}: QEMU cannot attach {drive}: {output}")

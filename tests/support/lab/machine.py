@@ -18,7 +18,7 @@ from tests.support.lab.paths import HOSTS, LINK_NET, LabError
 from tests.support.lab.requirements import run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
     from tests.support.lab.paths import Place, Suite
@@ -80,9 +80,12 @@ class Machine:
 
     # -- power -------------------------------------------------------------------------------------------------------
 
-    def power_on(self, suite: Suite, made: Path, *, cpus: int = CPUS, from_snapshot: bool = False) -> None:
+    def power_on(
+        self, suite: Suite, made: Path, *, cpus: int = CPUS, from_snapshot: bool = False, devices: Sequence[str] = ()
+    ) -> None:
         """Start QEMU, without waiting for the boot. `made`: the suite's image directory. The host's disk persists
-        until delete_disk(). `from_snapshot`: restore the disk and memory of take_snapshot().
+        until delete_disk(). `from_snapshot`: restore the disk and memory of take_snapshot(). `devices`: further
+        arguments of QEMU.
         """
         if self.record:
             raise LabError(f"host {self.name} is already on")
@@ -97,7 +100,11 @@ class Machine:
             run("qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", made / "dom0.img", disk)
         for suffix in ("serial", "monitor", "pid"):
             self._file(suffix).unlink(missing_ok=True)
-        run(*self._qemu(suite, made, disk, fence_port, cpus), *(["-loadvm", SNAPSHOT] if from_snapshot else []))
+        run(
+            *self._qemu(suite, made, disk, fence_port, cpus),
+            *devices,
+            *(["-loadvm", SNAPSHOT] if from_snapshot else []),
+        )
         process = Process.of(int(self._file("pid").read_text()))
         facts = {
             "suite": suite.name,

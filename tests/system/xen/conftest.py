@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.support.docs.report import commit, merge_rows, processor, read_section, write_section
-from tests.support.lab import daemons, machine, provision, requirements
+from tests.support.lab import daemons, database, machine, provision, requirements
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, LabError, Place
 from tests.support.lab.rig import Rig
@@ -36,6 +36,7 @@ EVIDENCE = {
     "checkpointd.log": f"tail -n 400 {daemons.LOGS}/*.log; tail -n 50 {daemons.LOGS}/*.code",
     "consoles.log": "cd /var/log/xen/console && head -n 300 *.log && tail -n 300 *.log",
     "xl.log": "xl list -v; xl dmesg | tail -n 200; tail -n 60 /var/log/xen/xl-*.log",
+    "cluster.log": "journalctl -u 'checkpointd*' -o short-iso-precise --no-pager -n 3000; checkpointd status",
     "system.log": "dmesg | tail -n 100; journalctl -n 200 --no-pager; ps axf; free -m",
 }
 LOG_TAILS = {"serial.log": 4, "consoles.log": 6, "checkpointd.log": 16}  # lines per file in the failure report
@@ -176,6 +177,12 @@ def wire(lab: Place) -> Iterator[Wire]:
     """The network outside both hosts, with a client."""
     with Wire(lab) as wire:
         yield wire
+
+
+@pytest.fixture(scope="session")
+def file_system(lab: Place) -> Path:
+    """The image of the database guest's disk."""
+    return database.ensure(lab, log)
 
 
 class EmulatorFaultError(Exception):

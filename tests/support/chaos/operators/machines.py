@@ -39,6 +39,7 @@ BRIDGE = "hosts"  # connects only the hosts
 # A host's init process. It reaps orphans, and exits when the pipe from its creator is closed.
 BOOT = """
 mount -t tmpfs run /run && mkdir -p /var/lib/checkpointd && mount --bind "$1" /var/lib/checkpointd || exit
+mkdir -p /var/lib/checkpointd/logs && mount --bind "$6" /var/lib/checkpointd/logs || exit
 find "$5" -mindepth 2 -maxdepth 2 ! -name '*.disk' ! -name '*.disk.*' -exec rm -r {} + || exit
 install -d -m 700 /run/checkpointd /run/checkpointd/embedded && mount --bind "$5" /run/checkpointd/embedded || exit
 mount --bind "$2" /proc/sys/kernel/random/boot_id && echo mounted && read -r _ || exit
@@ -171,7 +172,7 @@ class Machine(Closing):
             [
                 *BOX,
                 *("bash", "-c", BOOT, "init", str(self.state_dir), str(identity)),
-                *(f"{self.link}/24", f"{self.client_address}/24", str(self.volumes)),
+                *(f"{self.link}/24", f"{self.client_address}/24", str(self.volumes), str(self.directory / "logs")),
             ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -346,6 +347,11 @@ class Machine(Closing):
     def interface(self, kind: str) -> str:
         """Return the name of the outer interface of a link: `link` or `users`."""
         return f"{kind}{self.number}"
+
+    @property
+    def network_prefix(self) -> tuple[str, ...]:
+        """The words that run a command in this host's network namespace."""
+        return ("nsenter", "-t", str(self._init), "-n")
 
     def plug(self, kind: str, *, up: bool) -> None:
         _try("ip", "link", "set", self.interface(kind), "up" if up else "down")

@@ -1,0 +1,155 @@
+"""A client of a kv guest that moves among several hosts, and the checks of its replies.
+
+Each request goes to every host, and a write carries another value to each. So two copies of the guest that both respond
+return different replies to one request, even if they are otherwise in the same state.
+"""
+
+from __future__ import annotations
+
+import itertools
+import select
+import socket
+import threading
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from checkpointd.util.closing import Closing
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+RETRY = 0.15  # s; a reply is buffered for one epoch of 100 ms
+KEYS = 4
+CLIENT = "durability"
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    step: int
+    version: int  # the number of writes to the key
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
+class Rollback:
+    """Writes that were only in memory have vanished between two times. Only a boot may do that."""
+
+    after: float  # monotonic s
+    before: float
+    text: str
+
+
+@dataclass(slots=True)
+class _Key:
+    values: list[str] = field(default_factory=lambda: [""])  # by version
+    durable: int = 0  # the last version whose `save` was acknowledged
+    seen: float = 0.0  # when the last answered request was first sent
+
+
+class DurabilityChecker:
+    """Checks the replies to one client, which repeats each request until it is answered. Pure."""
+
+    def __init__(self) -> None:
+        self.violations: list[str] = []
+        self.rollbacks: list[Rollback] = []
+        self.saved = 0  # acknowledged disk writes
+        self._keys: dict[str, _Key] = {}
+        self._replies: dict[int, tuple[str, Reply]] = {}  # the first reply to each request, and its host
+
+    def is_first(self, number: int, host: str, reply: Reply) -> bool:
+        """Return whether this is the first reply to request `number`. Any further one must be identical."""
+        if number not in self._replies:
+            self._replies[number] = host, reply
+            return True
+        first_host, first = self._replies[number]
+        if reply != first:
+            self.violations.append(f"two copies replied to request {number}: {first_host} {first}, {host} {reply}")
+        return False
+
+    def check(self, verb: str, name: str, reply: Reply, sent: float, received: float) -> None:
+        """Check the first reply to a `set` or `save` of the key `name`."""
+        key = self._keys.setdefault(name, _Key())
+        found = reply.version - (verb == "set")  # the version before this request
+        text = f"{verb} {name} found version {found}, after version {len(key.values) - 1} (on disk: {key.durable})"
+        if found >= len(key.values):
+            self.violations.append(f"a write was executed twice: {text}")
+            key.values += [reply.value] * (found + 1 - len(key.values))
+        elif found < key.durable:
+            self.violations.append(f"an acknowledged disk write was lost: {text}")
+            key.durable = found
+        elif found < len(key.values) - 1:
+            self.rollbacks.append(Rollback(key.seen, received, text))
+        del key.values[found + 1 :]
+        key.seen = sent
+        if verb == "set":
+            key.values.append(reply.value)
+            return
+        if reply.value != key.values[found]:
+            self.violations.append(f"version {found} of {name} is {reply.value!r}, not {key.values[found]!r}")
+        key.durable = found
+        self.saved += 1
+
+    def unexplained(self, boots: Iterable[float], slack: float) -> list[str]:
+        """Return the rollbacks without a boot. `boots`: their times, each of which is late by at most `slack` s."""
+        times = list(boots)
+        return [
+            f"acknowledged writes were lost without a boot: {each.text}"
+            for each in self.rollbacks
+            if not any(each.after < boot < each.before + slack for boot in times)
+        ]
+
+
+class DurabilityClient(Closing):
+    """Sets and saves keys in a thread, until close(). `addresses`: of the guest on each host, by the host's name."""
+
+    def __init__(self, addresses: Mapping[str, tuple[str, int]], *, retry: float = RETRY) -> None:
+        self._retry = retry
+        self.checker = DurabilityChecker()
+        self.answered = 0
+        self.last_reply = time.monotonic()
+        self.longest_wait = 0.0  # s; reset it at will
+        self._hosts = {address: host for host, address in addresses.items()}
+        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._socket.setblocking(False)
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="durability", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        for number in itertools.count(1):
+            verb, key = "save" if number % 3 == 0 else "set", f"k{number // 3 % KEYS}"
+            sent = time.monotonic()
+            while (reply := self._try(number, verb, key)) is None:
+                if self._closed.is_set():
+                    return
+            now = time.monotonic()
+            self.checker.check(verb, key, reply, sent, now)
+            self.longest_wait, self.last_reply = max(self.longest_wait, now - self.last_reply), now
+            self.answered += 1
+            if self._closed.wait(0.02):  # an unprotected guest would otherwise take a whole core
+                return
+
+    def _try(self, number: int, verb: str, key: str) -> Reply | None:
+        for address, host in self._hosts.items():
+            value = f" {number}@{host}" if verb == "set" else ""
+            try:
+                self._socket.sendto(f"{CLIENT} {number} {verb} {key}{value}".encode(), address)
+            except OSError:
+                continue  # the host is off, and its route is gone
+        deadline = time.monotonic() + self._retry
+        while select.select([self._socket], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            data, sender = self._socket.recvfrom(2048)
+            _, answered, step, result, *rest = data.decode().split(" ")
+            if result != "ok":
+                self.checker.violations.append(f"the guest returned an error: {data!r}")
+                continue
+            reply = Reply(int(step), int(rest[0]), "".join(rest[1:]))
+            if self.checker.is_first(int(answered), self._hosts[sender], reply):
+                return reply
+        return None
+
+    def close(self) -> None:
+        self._closed.set()
+        self._thread.join()
+        self._socket.close()

@@ -1,0 +1,175 @@
+"""The life of a guest in a cluster: PostgreSQL under load, on the installed package, without a fence.
+
+The hosts are set up with the commands of docs/guide/cluster.md. The three etcd members run on this machine, where an
+emulated processor does not delay their elections.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from checkpointd.demo.etcd import EtcdCluster, Member
+from tests.support.lab import database, image, machine, requirements
+from tests.support.lab.console import CONSOLES
+from tests.support.lab.database import BOOTED, DATABASE, SIZE
+from tests.support.lab.machine import Machine
+from tests.support.lab.paths import HOSTS, ROOT, SUITES, Place
+from tests.support.lab.rig import EPOCH_MEMORY, FAILOVER_LIMIT, PEER_TIMEOUT, PROTECT_LIMIT, RELAXED_TIMEOUTS, Rig
+from tests.support.lab.switch import Wire
+from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books
+
+BOOKINGS = 3  # per teller, after each step
+THIS_MACHINE = "10.0.2.2"  # as the hosts reach its loopback address, through QEMU's user network
+CONFIGURATION = {
+    "primary": RELAXED_TIMEOUTS,
+    "secondary": {"peer-timeout": PEER_TIMEOUT, "receive-buffer": EPOCH_MEMORY},
+    "agent": {"timeout-factor": "10"},  # the emulated hosts are about that much slower
+}
+
+
+@pytest.fixture
+def drives(file_system: Path, tmp_path: Path) -> dict[str, Path]:
+    """The file behind each host's drive: the guest's disk on host a, and an empty one on host b."""
+    shutil.copyfile(file_system, tmp_path / "a")
+    (tmp_path / "b").touch()
+    os.truncate(tmp_path / "b", SIZE)
+    return {name: tmp_path / name for name in HOSTS}
+
+
+@pytest.fixture
+def power_on(lab: Place, drives: Mapping[str, Path], pytestconfig: pytest.Config) -> Callable[[Machine], None]:
+    suites = dict(word.split(":") for word in pytestconfig.getoption("--xen-suites").split(","))
+
+    def power_on(host: Machine) -> None:
+        suite = SUITES[suites[host.name]]
+        host.power_on(suite, image.ensure(lab, suite, print), devices=database.built_in(drives[host.name]))
+
+    return power_on
+
+
+@pytest.fixture
+def hosts(lab: Place, power_on: Callable[[Machine], None], pytestconfig: pytest.Config) -> Iterator[dict[str, Machine]]:
+    """Newly installed hosts, which have checkpointd only from its Debian package."""
+    requirements.install()
+    machine.down(lab)
+    hosts = {name: Machine(lab, name) for name in HOSTS}
+    for host in hosts.values():
+        power_on(host)
+    package = ROOT / requirements.run(ROOT / "deploy/package").split()[-1]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda host: install(host, package), hosts.values()))
+    yield hosts
+    if not pytestconfig.getoption("--keep-lab"):
+        machine.down(lab)
+
+
+def install(host: Machine, package: Path) -> None:
+    host.wait_up()
+    host.put("/root", package)
+    database.put_ramdisk(host)
+    lines = [
+        line
+        for table, options in CONFIGURATION.items()
+        for line in (f"[{table}]", *(f'{name} = "{value}"' for name, value in options.items()))
+    ]
+    host.ssh(
+        f"dpkg -i /root/{package.name} && printf '%s\\n' {shlex.join(lines)} >/etc/checkpointd.toml"
+        " && echo nvme >/etc/modules-load.d/nvme.conf && modprobe nvme && sync"
+    )
+
+
+@pytest.fixture
+def etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
+    """Three members with TLS. The directory `tls` has a bundle of certificates for each."""
+    names, tls = ("a", "b", "witness"), tmp_path / "tls"
+    command = Path(sys.executable).with_name("checkpointd")
+    requirements.run(command, "cluster", "certificates", *(f"{name}={THIS_MACHINE}" for name in names), "--out", tls)
+    with EtcdCluster(tmp_path / "etcd", [Member(name, certificates=tls / name) for name in names]) as cluster:
+        yield cluster.start()
+
+
+def checkpointd(host: Machine, arguments: str) -> None:
+    """Run a command that must succeed, and log it with its output."""
+    began = time.monotonic()
+    result = host.ssh(f"checkpointd {arguments}", timeout=PROTECT_LIMIT + 60)
+    sys.stdout.write(
+        f"{host.name}# checkpointd {arguments} ({time.monotonic() - began:.0f} s)\n{result.out}{result.err}"
+    )
+
+
+def wait_protected(host: Machine) -> None:
+    checkpointd(host, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
+
+
+def wait_commits(tellers: Sequence[Teller]) -> None:
+    """Wait for further commits on each of the connections that the tellers have opened at their start."""
+    for teller, count in [(teller, teller.confirmed) for teller in tellers]:
+        teller.wait(count + BOOKINGS, FAILOVER_LIMIT)
+
+
+@pytest.mark.loses_host
+def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_operator(
+    hosts: Mapping[str, Machine],
+    etcd: EtcdCluster,
+    wire: Wire,
+    drives: Mapping[str, Path],
+    power_on: Callable[[Machine], None],
+    tmp_path: Path,
+    record_property: Callable[[str, object], None],
+) -> None:
+    a, b, name = hosts["a"], hosts["b"], DATABASE.name
+    with Rig(a, b) as rig, ExitStack() as working:
+        running = rig.create(DATABASE, ticks=0)
+        for host in (b, a):
+            host.put("/root", tmp_path / "tls" / host.name)
+            urls = etcd.endpoints.replace("127.0.0.1", THIS_MACHINE)
+            checkpointd(host, f"cluster join --etcd {urls} --address {host.address} --certificates /root/{host.name}")
+        running.console.wait_for("database system is ready to accept connections", BOOTED)
+        wire.run(*PSQL, f"--command={TABLES}")
+        checkpointd(a, f"protect {name} --interval 500ms --overwrite --timeout {PROTECT_LIMIT:.0f}s")
+        tellers = [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
+        wait_commits(tellers)
+
+        for source, target in ((a, b), (b, a)):
+            checkpointd(source, f"switchover {name} --timeout {PROTECT_LIMIT:.0f}s")
+            wait_commits(tellers)
+            wait_protected(target)
+            assert "p" not in (rig.state(target, name) or "p"), f"the guest does not run on host {target.name}"
+
+        a.pull_plug()
+        wait_commits(tellers)
+        power_on(a)
+        wait_protected(b)
+        wait_commits(tellers)
+
+        b.pull_plug()
+        wait_commits(tellers)
+        working.close()
+        confirmed = [teller.confirmed for teller in tellers]
+        check_books(wire, confirmed)
+        wire.run(*PSQL, f"--command={CHECK}")
+
+        a.wait_up()
+        checkpointd(a, f"history {name}")
+        a.ssh(f"xl shutdown {name}")
+        stopped = f"until checkpointd status | grep -q '^{name} *stopped'; do sleep 5; done"
+        a.ssh(f"timeout {FAILOVER_LIMIT:.0f} sh -c {shlex.quote(stopped)} && sync", timeout=FAILOVER_LIMIT + 60)
+        assert "recover" not in requirements.run("e2fsck", "-f", "-n", drives["a"]), "the file system was not unmounted"
+
+        a.ssh(f"truncate -s 0 {CONSOLES}/guest-{name}.log")  # it has the messages of the first boot
+        console = rig.console(a, name)
+        a.ssh(f"checkpointd start {name} --timeout 1s", check=False)  # without host b, it is never protected
+        console.wait_for("database system was shut down at", BOOTED)
+        console.wait_for("database system is ready to accept connections", BOOTED)
+        check_books(wire, confirmed)
+    record_property("confirmed_commits", sum(confirmed))
