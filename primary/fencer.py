@@ -1,4 +1,4 @@
-"""Fences the secondary's host with --peer-fence-command."""
+"""Fences the secondary's host (--on-peer-loss fence), and checks periodically that this would succeed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import time
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.ha.fencing.command import CommandFence, check_executable, fence_environment
+from checkpointd.ha.fencing.base import FenceTarget
+from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.primary.machine import events as e
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.daemon.config import PrimaryOptions
+    from checkpointd.ha.fencing.base import HostFence
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.primary.peer import SecondaryPeer
     from checkpointd.util.problem import Problem
@@ -22,14 +24,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-OPTION = "--peer-fence-command"
+CHECK_INTERVAL_NS = 60_000_000_000  # as on the secondary
 # ns; reconnecting must fail for this long before fencing. Only the old connection may be dead, for example if a
 # firewall has dropped its state. A running secondary then replies on a new one within a few round trips.
 RECONNECT_NS = 1_000_000_000
 
 
 class SecondaryFencer:
-    """Runs the fence command on a background thread, because it takes seconds. Epoch loop thread only."""
+    """Runs the fence and its check on background threads, because they take seconds. Epoch loop thread only."""
 
     def __init__(
         self,
@@ -41,54 +43,62 @@ class SecondaryFencer:
         report: Callable[[e.PrimaryEvent], None],
     ) -> None:
         """`term`: the guest's term on this host. `report` is called with the result, on the background thread."""
-        self._command = options.peer_fence_command
-        self._timeout = options.fence_timeout / 1e9
+        self.problem: Problem | None = None  # why the fence would fail; any thread may read it
+        self._options = options
+        self._enabled = options.on_peer_loss == "fence"
         self._info = info
         self._term = term
         self._peer = peer
         self._control = control
         self._report = report
         self._call = BackgroundCall("peer-fence")
+        self._check_call = BackgroundCall("fence-check")
+        self._check_due_ns = 0
+        self._connected_ns = time.monotonic_ns()  # the last tick without a connection
 
-    def check_command(self) -> Problem | None:
-        """Check that the fence command, if there is one, is executable."""
-        return check_executable(OPTION, self._command) if self._command is not None else None
+    def check_if_due(self, now_ns: int) -> None:
+        """Start a check of the fence once a minute while the secondary is connected. Call this at each tick."""
+        if not self._enabled or self._peer.hello_ack is None or self._control.lost_ns is not None:
+            self._check_due_ns = 0  # its host may be off. Check again as soon as it has returned
+            self._connected_ns = now_ns
+        elif now_ns >= self._check_due_ns and self._check_call.start(self._check):
+            self._check_due_ns = now_ns + CHECK_INTERVAL_NS
 
     def can_fence(self) -> bool:
         """Return whether start() may be called. An engine that has never reached the secondary never fences it, so
         that a host that boots during a partition does not power off the survivor.
         """
         lost_ns = self._control.lost_ns
-        if self._command is None or self._peer.hello_ack is None or self._call.running:
+        if not self._enabled or self._peer.hello_ack is None or self._call.running:
             return False
         return lost_ns is not None and time.monotonic_ns() - lost_ns >= RECONNECT_NS
 
     def start(self) -> None:
-        """Start the command. Its result is reported as PeerFenced or FenceFailed."""
+        """Start the fence. Its result is reported as PeerFenced or FenceFailed."""
         last_contact_ns = self._control.last_received_ns
         if not self.can_fence():
             self._report(e.FenceFailed())
         elif not self._call.start(lambda: self._report(self._fence(last_contact_ns))):
-            self._report(e.FenceFailed("cannot start a thread for the command"))
+            self._report(e.FenceFailed("cannot start a thread for the fence"))
 
     def _fence(self, last_contact_ns: int | None) -> e.PeerFenced | e.FenceFailed:
-        """Run the command, and cancel it if the secondary has responded since `last_contact_ns`."""
-        control, ack = self._control, self._peer.hello_ack
-        assert self._command is not None, "checked by can_fence()"
-        assert ack is not None, "checked by can_fence()"
+        """Run the fence, and cancel it if the secondary has responded since `last_contact_ns`."""
+        control = self._control
 
         def responded() -> bool:
             return control.last_received_ns != last_contact_ns
 
+        fence = self._create_fence(last_contact_ns or time.monotonic_ns(), responded)
         if responded():
             return e.FenceFailed()
+        if fence is None:
+            return e.FenceFailed(str(no_fence(control.peer_address)))
         log.warning(
             "The secondary at %s is unreachable. Fencing its host. If that succeeds, the guest continues "
             "unprotected. Follow it with `checkpointd status`.",
             control.peer_address,
         )
-        target = fence_environment(self._info.uuid, self._info.name, None, control.peer_address, ack.secondary.boot_id)
-        result = CommandFence(self._command, target, option=OPTION, unwanted=responded).fence(self._timeout)
+        result = fence.fence(self._options.fence_timeout / 1e9)
         if result.fenced:
             return e.PeerFenced(self._term + OVERRIDE_TERM_STEP, control.last_received_ns or 0, result.detail)
         if responded():
@@ -99,3 +109,16 @@ class SecondaryFencer:
             )
             return e.FenceFailed()
         return e.FenceFailed(result.detail)
+
+    def _check(self) -> None:
+        fence = self._create_fence(self._connected_ns)
+        problem = (fence.precheck() or fence.check()) if fence else no_fence(self._control.peer_address)
+        if problem and problem != self.problem:
+            log.warning("If the secondary is lost, network output may stay blocked. %s", problem)
+        self.problem = problem
+
+    def _create_fence(self, alive_ns: int, cancelled: Callable[[], bool] = lambda: False) -> HostFence | None:
+        info, ack = self._info, self._peer.hello_ack
+        assert ack is not None, "the secondary has accepted a session"
+        target = FenceTarget(info.uuid, info.name, None, self._control.peer_address, ack.secondary.boot_id, alive_ns)
+        return host_fence(self._options, target, cancelled)

@@ -36,7 +36,7 @@ def engine_options(options: PrimaryOptions, record: Ownership, name: str) -> Pri
             "Remove --unsafe-output and --unsafe-disk."
         )
     secondary = SecondaryAddress(peer.host, peer.port, peer.bulk_port)
-    return replace(options, secondary=secondary, on_peer_loss="block", peer_fence_command=None)
+    return replace(options, secondary=secondary, on_peer_loss="block")
 
 
 def require_term(record: Ownership, cluster_term: int) -> None:

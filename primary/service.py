@@ -269,7 +269,6 @@ class PrimaryService:
             switchover_problem=machine.switchover_problem,
             peer_lost=machine.peer_lost,
             on_peer_loss=options.on_peer_loss,
-            peer_fence_command=options.peer_fence_command[0] if options.peer_fence_command else None,
             secondary=str(options.secondary),
             secondary_volumes=dict(zip(info.disks, ack.capacities if ack else (), strict=False)),
         )
@@ -296,14 +295,14 @@ class PrimaryService:
             interval_ns=machine.scheduler.interval.ns,
             delay_limited=self._options.max_output_delay > 0,
             reachable=machine.peer_up and time.monotonic_ns() - (self._control.last_received_ns or 0) < timeout,
-            fences=self._options.peer_fence_command is not None,
+            fences=self._options.on_peer_loss == "fence",
             secondary=self._options.secondary.host,
             guest=self._domain.info.name,
             now=time.time(),
         )
         peer_stalled = self._peer.heartbeat_ack is not None and self._peer.heartbeat_ack.stalled
         storage = problems.storage(state, self._stall, peer_stalled=peer_stalled)
-        return problems.combined(storage, problem) or self._fencer.check_command()
+        return problems.combined(storage, problem) or self._fencer.problem
 
     # ------------------------------------------------------------ the loop
 
@@ -358,6 +357,7 @@ class PrimaryService:
             event = self._events.get(timeout=wait / 1e9) if wait else self._events.get_nowait()
         except queue.Empty:
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
+            self._fencer.check_if_due(now)
             waiting_ns, can_fence = self._stats.output_waiting(), self._fencer.can_fence()
             event = e.Tick(last_contact_ns, sent, waiting_ns, can_fence, self._control.round_trip_ns)
         if isinstance(event, BaseException):

@@ -11,7 +11,8 @@ import checkpointd
 from checkpointd.block.superblock import journal_of
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.ha import arbiter
-from checkpointd.ha.fencing.command import FenceCheck, check_executable, fence_environment
+from checkpointd.ha.fencing.base import FenceTarget
+from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
 from checkpointd.net import shared_link
@@ -76,7 +77,7 @@ def answer(
     guest_here: bool,
     facts: ReplicaFacts = NO_REPLICA,
 ) -> CheckReply:
-    """Test what a failover needs, including --fence-check. This takes seconds, and may hang.
+    """Test what a failover needs, including the fence device. This takes seconds, and may hang.
 
     `address`: of the primary's host. `guest_here`: a domain of this guest already runs on this host.
     """
@@ -175,16 +176,11 @@ def _check_fence(
             return FenceStatus.DISABLED, "The old guest is not fenced (--unsafe-no-fencing), so both copies may run."
         case FenceMethod.PROCESS:
             return FenceStatus.READY, "Before a failover, the secondary kills the guest's process on this machine."
-        case FenceMethod.COMMAND:
-            assert options.fence_command is not None
-            name = options.fence_command[0]
-            if problem := check_executable("--fence-command", options.fence_command):
-                return FenceStatus.FAILING, str(problem)
-            if options.fence_check is None:
-                return FenceStatus.UNTESTED, f"The fence command {name} is untested, because there is no --fence-check."
-            environment = fence_environment(check.uuid, check.name, None, address, check.boot_id)
-            if problem := FenceCheck(options.fence_check, environment).run():
-                return FenceStatus.FAILING, str(problem)
-            return FenceStatus.READY, f"The fence command is {name}, and its check {options.fence_check[0]} passed."
-        case FenceMethod.UNAVAILABLE:
-            return FenceStatus.UNAVAILABLE, ""
+    fence = host_fence(options, FenceTarget(check.uuid, check.name, None, address, check.boot_id))
+    if fence is None:
+        return FenceStatus.UNAVAILABLE, no_fence(address).message
+    if problem := fence.precheck() or fence.check():
+        return FenceStatus.FAILING, str(problem)
+    if not fence.testable:
+        return FenceStatus.UNTESTED, f"The fence command {fence} is untested, because there is no --fence-check."
+    return FenceStatus.READY, f"The secondary fences this host with {fence}. The check of the fence passed."

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Final
 from checkpointd import __version__
 from checkpointd.admin import daemons
 from checkpointd.cli import arguments
-from checkpointd.daemon import history, paths, registry
+from checkpointd.daemon import fence_tables, history, paths, registry
 from checkpointd.daemon.control import send_command
-from checkpointd.daemon.units import format_size
+from checkpointd.daemon.units import BadValueError, format_size
 from checkpointd.util import codec
 from checkpointd.util.proc import is_trusted
 
@@ -192,7 +192,17 @@ def versions(host: HostPaths) -> str:
 def configuration(host: HostPaths) -> str:
     """Return the options in the configuration file, serialized again so that its comments are omitted."""
     lines = [f"# {host.config}"]
-    for role, table in tomllib.loads(host.config.read_text(encoding="utf-8")).items():
+    document = tomllib.loads(host.config.read_text(encoding="utf-8"))
+    devices = document.pop(fence_tables.TABLE, [])
+    for table in devices if isinstance(devices, list) else [devices]:
+        lines.append("\n[[fence]]")
+        try:
+            device = fence_tables.parse_device(table)
+        except BadValueError as error:  # its values are omitted, because one may be a misplaced password
+            lines.append(f"# invalid: {error}")
+        else:
+            lines += (f"{key} = {json.dumps(getattr(device, key), default=str)}" for key in fence_tables.KEYS)
+    for role, table in document.items():
         lines.append(f"\n[{role}]")
         for name, value in table.items() if isinstance(table, dict) else ():
             shown = host.secrets.add_command(str(value)) if _IS_COMMAND.fullmatch(name) else value

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from checkpointd.util.fence_device import FenceDevice
+
 CONTROL_PORT = 10946
 BULK_PORT = 10947
 AGENT_METRICS_PORT = 10948
@@ -111,7 +113,33 @@ class CommonOptions(DaemonOptions):
         choice("auto", "embedded", "xen"), "auto", "hypervisor backend; auto: xen on a Xen host, otherwise embedded"
     )
     unsafe_untested_xen: bool = setting(switch(), "no", "allow a Xen version that this release was not tested with")
-    fence_timeout: int = setting(duration("100ms", "10m"), "5s", "how long fencing the peer's host may take")
+    fence_command: tuple[str, ...] | None = setting(
+        command(),
+        "",
+        "command that powers off a peer host that has no [[fence]] table in the configuration file; exit code 0 means "
+        "fenced. The environment identifies the guest and the host: CHECKPOINTD_FENCE_UUID, _HOST, ...",
+    )
+    fence_check: tuple[str, ...] | None = setting(
+        command(),
+        "",
+        "with --fence-command: command that tests the fence device once a minute without fencing; a non-zero exit "
+        "code marks the guest as not ready",
+    )
+    fence_timeout: int = setting(
+        duration("100ms", "10m"),
+        "60s",  # as Pacemaker's stonith-timeout. Each call of ipmitool may take 20 s, and a power-off needs several
+        "how long each fence device, or the fence command, may take to power off the peer's host",
+    )
+    fence_devices: tuple[FenceDevice, ...] = ()  # the [[fence]] tables of the file; there is no flag
+
+    @property
+    def has_fence(self) -> bool:
+        """Whether a fence is configured for any peer host."""
+        return bool(self.fence_devices or self.fence_command)
+
+    def _fence_contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
+        if self.fence_check is not None and self.fence_command is None:
+            yield ("fence_check", "fence_command"), "--fence-check requires --fence-command"
 
     @property
     def unsafe(self) -> list[str]:
@@ -133,7 +161,6 @@ class PrimaryOptions(CommonOptions):
         "interval",
         "on_peer_loss",
         "max_output_delay",
-        "peer_fence_command",
         "unsafe_disk",
         "unsafe_output",
         "metrics",
@@ -176,10 +203,10 @@ class PrimaryOptions(CommonOptions):
         duration("100ms", "1h"), "1s", "consider the secondary lost after this long without a message from it"
     )
     on_peer_loss: str = setting(
-        choice("block", "continue"),
+        choice("block", "continue", "fence"),
         "block",
-        "what to do when the secondary is lost: block network output until a secondary returns, or continue "
-        "unprotected once it is certain that the lost secondary cannot fail over",
+        "what to do when the secondary is lost. block: block network output until a secondary returns; continue: "
+        "continue unprotected if its process on this machine has exited; fence: also power off its host, and continue",
     )
     max_output_delay: int = setting(
         duration("0s", "1h"),
@@ -188,18 +215,11 @@ class PrimaryOptions(CommonOptions):
         "output is released, and the guest is unprotected until the resync completes. At least 3 intervals; 0s: no "
         "limit",
     )
-    peer_fence_command: tuple[str, ...] | None = setting(
-        command(),
-        "",
-        "with --on-peer-loss continue: command that powers off the host of an unresponsive secondary, so that network "
-        "output can resume. Exit code 0 means fenced. Environment and timeout are as for the secondary's "
-        "--fence-command",
-    )
     fence_delay: int = setting(
         duration("100ms", "1h"),
         "10s",
-        "how long the secondary must be unreachable before the primary fences it. If only the link has failed, the "
-        "secondary fences first within this time",
+        "with --on-peer-loss fence: how long to wait after --peer-timeout. If only the link has failed, the secondary "
+        "powers this host off within that time",
     )
     suspend_timeout: int = setting(
         duration("10ms", "10m"), "5s", "how long the guest may take to suspend for a checkpoint", advanced=True
@@ -299,8 +319,12 @@ class PrimaryOptions(CommonOptions):
             yield ("max_interval", "interval"), "--max-interval must not be less than --interval"
         if self.interval is not None and self.ack_timeout < self.interval:
             yield ("ack_timeout", "interval"), "the timeout must be at least one interval"
-        if self.peer_fence_command is not None and self.on_peer_loss != "continue":
-            yield ("peer_fence_command", "on_peer_loss"), "--peer-fence-command requires --on-peer-loss continue"
+        yield from self._fence_contradictions()
+        if self.on_peer_loss == "fence" and not self.has_fence:
+            yield (
+                ("on_peer_loss", "fence_command"),
+                "--on-peer-loss fence requires a [[fence]] table in the configuration file, or --fence-command",
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -311,7 +335,6 @@ class SecondaryOptions(CommonOptions):
     first: ClassVar[tuple[str, ...]] = (
         "listen",
         "fence_command",
-        "fence_check",
         "peer_timeout",
         "replica_storage",
         "replica_dir",
@@ -336,18 +359,6 @@ class SecondaryOptions(CommonOptions):
         duration("0s", "1h"),
         "15s",  # the supervisor kills a hung engine after 10 s, and then resumes the guest
         "if only the primary's process has died and its guest is suspended: how long to wait for a new primary",
-    )
-    fence_command: tuple[str, ...] | None = setting(
-        command(),
-        "",
-        "command that fences the primary, for example by powering off its host; exit code 0 means fenced. The "
-        "environment identifies the guest and the host: CHECKPOINTD_FENCE_UUID, _HOST, ...",
-    )
-    fence_check: tuple[str, ...] | None = setting(
-        command(),
-        "",
-        "command that tests the fencing device once a minute without fencing; a non-zero exit code marks the guest "
-        "as not ready. Without it, broken fencing is detected only during a failover",
     )
     unsafe_no_fencing: bool = setting(
         switch(), "no", "fail over without fencing the primary. The guest MAY RUN ON BOTH HOSTS (split brain)"
@@ -391,8 +402,7 @@ class SecondaryOptions(CommonOptions):
     def contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
         if self.control_port == self.bulk_port:
             yield ("control_port", "bulk_port"), "the two ports must differ"
-        if self.fence_check is not None and self.fence_command is None:
-            yield ("fence_check", "fence_command"), "--fence-check requires --fence-command"
+        yield from self._fence_contradictions()
         if (self.replica_storage == "disk") != (self.replica_dir is not None):
             yield ("replica_storage", "replica_dir"), "--replica-storage disk and --replica-dir require each other"
 

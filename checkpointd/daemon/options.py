@@ -20,12 +20,14 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
-from checkpointd.daemon import paths
+from checkpointd.daemon import fence_tables, paths
 from checkpointd.daemon.units import BadValueError, format_duration, format_size, parse_duration, parse_size
 from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    from checkpointd.util.fence_device import FenceDevice
 
 ENVIRONMENT_PREFIX = "CHECKPOINTD_"
 # Variables with that prefix that are not options: failpoints, invariants, the SIMD implementation, and the environment
@@ -384,9 +386,9 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
     ]
     _check_variables(environ, cls.names_of_all_roles(), errors)
     file = next((given.text for given in flags if given.field == "config"), None) or paths.config_file(environ)
-    in_file = _read_file(Path(file), cls, errors) if file else []
+    in_file, devices = _read_file(Path(file), cls, errors) if file else ([], ())
 
-    values: dict[str, Any] = {}
+    values: dict[str, Any] = {"fence_devices": devices} if "fence_devices" in cls.__dataclass_fields__ else {}
     for given in [*in_file, *variables, *flags]:  # later values override earlier ones
         row = table[given.field]
         try:
@@ -418,25 +420,28 @@ def _suggestion(word: str, known: Iterable[str]) -> str:
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def _read_file(path: Path, cls: type[Options], errors: OptionErrors) -> list[OptionValue]:
-    """Return the values of a role's table in a TOML file, and the host's directories from any table."""
+def _read_file(
+    path: Path, cls: type[Options], errors: OptionErrors
+) -> tuple[list[OptionValue], tuple[FenceDevice, ...]]:
+    """Return the values of a role's table in a TOML file with the host's directories, and the fence devices."""
     try:
         text = path.read_text(encoding="utf-8")
         document = tomllib.loads(text)
     except OSError as error:
         errors.add(str(path), f"cannot be read: {error.strerror}")
-        return []
+        return [], ()
     except UnicodeDecodeError:
         errors.add(str(path), "is not valid UTF-8")
-        return []
+        return [], ()
     except tomllib.TOMLDecodeError as error:
         line = re.search(r"at line (\d+)", str(error))
         errors.add(f"{path}:{line[1]}" if line else str(path), str(error))
-        return []
+        return [], ()
+    devices = _read_devices(path, document.pop(fence_tables.TABLE, []), errors)
     for name, value in document.items():
         if name not in TABLES or not isinstance(value, dict):
             tables = ", ".join(f"[{table}]" for table in TABLES)
-            errors.add(_location(path, text, name, ""), f"{name!r} is not one of the tables {tables}")
+            errors.add(_location(path, text, name, ""), f"{name!r} is not one of the tables {tables}, [[fence]]")
     entries, table = document.get(cls.role, {}), rows(cls)
     given = []
     for key, value in entries.items() if isinstance(entries, dict) else ():
@@ -456,7 +461,20 @@ def _read_file(path: Path, cls: type[Options], errors: OptionErrors) -> list[Opt
                     given.append(OptionValue(f"{path}: {key}", field, str(shared)))
             except UsageError as error:
                 errors.add(str(path), str(error), field)
-    return given
+    return given, devices
+
+
+def _read_devices(path: Path, tables: object, errors: OptionErrors) -> tuple[FenceDevice, ...]:
+    if not isinstance(tables, list):
+        errors.add(str(path), "write [[fence]], with double brackets, before each fence device", "fence_command")
+        return ()
+    devices = []
+    for number, table in enumerate(tables, 1):
+        try:
+            devices.append(fence_tables.parse_device(table))
+        except BadValueError as error:
+            errors.add(f"{path}: [[fence]] number {number}", str(error), "fence_command")
+    return tuple(devices)
 
 
 _TOML_NAMES = {str: "a string in quotes", int: "an integer", bool: "true or false"}
@@ -464,7 +482,7 @@ _TOML_NAMES = {str: "a string in quotes", int: "an integer", bool: "true or fals
 
 def _location(path: Path, text: str, table: str, key: str) -> str:
     """Return FILE:LINE of a key, or of its table's header if `key` is empty. (tomllib keeps no positions.)"""
-    head = re.compile(r"""\s*\[\s*["']?([\w-]+)["']?\s*\]""")
+    head = re.compile(r"""\s*\[+\s*["']?([\w-]+)["']?\s*\]""")
     wanted = re.compile(rf"""\s*["']?{re.escape(key or table)}["']?\s*=""")
     current = ""
     for number, line in enumerate(text.split("\n"), 1):

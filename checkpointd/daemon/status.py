@@ -103,7 +103,6 @@ class PrimaryStatus(GuestStatus):
     staged_bytes: int = 0  # the same before compression
     peer_lost: bool = False  # in a cluster: the standby has timed out, or does not accept a session
     on_peer_loss: str = ""  # `--on-peer-loss`
-    peer_fence_command: str | None = None  # the program of `--peer-fence-command`
     secondary: str = ""  # `--secondary`
     secondary_volumes: Mapping[str, int] = field(default_factory=dict)  # size of each volume open on the secondary
     protocol: int | None = None  # the protocol version of the session; null until the secondary has accepted one

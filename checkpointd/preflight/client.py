@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from checkpointd.wire.sockets import Context, Endpoint
 
 TIMEOUT: Final = 2.0  # s to open a connection
-# The reply may take this multiple of TIMEOUT, because the secondary first runs its --fence-check (up to 30 s) and xl
+# The reply may take this multiple of TIMEOUT, because the secondary first checks its fence (up to 30 s) and runs xl
 # (up to 20 s).
 REPLY_TIMEOUTS: Final = 26
 

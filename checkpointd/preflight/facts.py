@@ -81,7 +81,7 @@ class PrimaryConfig:
     unsafe_untested_xen: bool
     secondary: str  # its address
     has_peer_fence: bool = False
-    peer_fence_problem: Problem | None = None  # why --peer-fence-command cannot be executed
+    peer_fence_problem: Problem | None = None  # why fencing the secondary's host would fail
     interval: int = 0  # ns; the longest time between two epochs; 0: unknown
 
 

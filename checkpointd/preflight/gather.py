@@ -6,8 +6,10 @@ place, so that one run reports every problem.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -21,7 +23,8 @@ from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
-from checkpointd.ha.fencing.command import check_executable
+from checkpointd.ha.fencing.base import FenceTarget
+from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.capacity import measure
@@ -81,7 +84,7 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
     kind = options.hypervisor
     if kind == "auto":
         kind = "xen" if versions.is_dom0() else "embedded"
-    fence = options.peer_fence_command
+    fences = options.on_peer_loss == "fence"
     facts = Facts(
         config=PrimaryConfig(
             checkpoint_buffer=options.checkpoint_buffer,
@@ -92,8 +95,8 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
             unsafe_output=options.unsafe_output,
             unsafe_untested_xen=options.unsafe_untested_xen,
             secondary=str(options.secondary),
-            has_peer_fence=fence is not None,
-            peer_fence_problem=check_executable("--peer-fence-command", fence) if fence else None,
+            has_peer_fence=fences,
+            peer_fence_problem=_check_peer_fence(options) if fences else None,
             interval=options.interval or options.max_interval,  # --interval auto has no fixed value: assume a long one
         ),
         hypervisor=kind,
@@ -260,3 +263,12 @@ def _with_peer(
         message = f"No secondary was specified, and none is running on this host: {peer}"
         return replace(facts, no_secondary=Problem("no-secondary", message, "Add --secondary HOST."))
     return replace(facts, peer=peer)
+
+
+def _check_peer_fence(options: PrimaryOptions) -> Problem | None:
+    """Test the fence of the secondary's host, without affecting that host. May take CHECK_TIMEOUT."""
+    address = options.secondary.host
+    with contextlib.suppress(OSError, UnicodeError):  # the check of the connection reports an unknown name
+        address = str(socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)[0][4][0])
+    fence = host_fence(options, FenceTarget(options.uuid or "", options.guest or "", None, address, ""))
+    return (fence.precheck() or fence.check()) if fence else no_fence(address)

@@ -242,7 +242,7 @@ def _fence(reply: CheckReply) -> CheckResult:
         case FenceStatus.READY:
             return ok("fence", detail)
         case FenceStatus.DISABLED:
-            return warning("fence", "fencing-disabled", detail, "Set --fence-command on the secondary.")
+            return warning("fence", "fencing-disabled", detail, "Configure a fence on the secondary.")
         case FenceStatus.UNTESTED:
             return unknown("fence", "fence-untested", detail, "Set --fence-check on the secondary.")
         case FenceStatus.FAILING:
@@ -252,8 +252,9 @@ def _fence(reply: CheckReply) -> CheckResult:
             return refused(
                 "fence",
                 "no-fence",
-                "The secondary cannot fence this host, so it would never fail over.",
-                "Set --fence-command on the secondary, or accept the risk of a split brain with --unsafe-no-fencing.",
+                f"The secondary cannot fence this host, so it would never fail over. {detail}".strip(),
+                "Add a [[fence]] table for this host on the secondary, or set its --fence-command. To accept the risk "
+                "of a split brain instead, use --unsafe-no-fencing.",
                 FenceError,
             )
 
@@ -261,14 +262,14 @@ def _fence(reply: CheckReply) -> CheckResult:
 def _peer_loss(config: PrimaryConfig) -> CheckResult:
     """Report what happens to the guest's output if the secondary's host is lost."""
     if problem := config.peer_fence_problem:
-        return warning("peer loss", problem.code, problem.message, problem.hint or "Correct --peer-fence-command.")
+        return warning("peer loss", problem.code, problem.message, problem.hint or "Repair the fence.")
     if config.has_peer_fence:
         return ok("peer loss", "If the secondary is lost, its host is fenced and network output resumes.")
     return warning(
         "peer loss",
         "no-peer-fence",
         "If the secondary's host is lost, network output stays blocked until an operator confirms that it is off.",
-        "Set --on-peer-loss continue and a --peer-fence-command that powers off that host.",
+        "Set --on-peer-loss fence, and add a [[fence]] table for that host.",
     )
 
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from dataclasses import dataclass
+
+_PLACEHOLDER = re.compile(r"(`checkpointd [a-z ]+ )GUEST\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,3 +19,11 @@ class Problem:
 
     def __str__(self) -> str:
         return f"{self.message} {self.hint}".rstrip()
+
+    def for_guest(self, name: str) -> Problem:
+        """Return this problem with `name`, quoted for a shell, in place of GUEST in each `checkpointd` command."""
+
+        def filled(text: str) -> str:
+            return _PLACEHOLDER.sub(lambda match: match[1] + shlex.quote(name), text)
+
+        return Problem(self.code, filled(self.message), filled(self.hint))

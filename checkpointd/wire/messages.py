@@ -450,7 +450,7 @@ class CheckReply:
     guest_here: bool  # a domain with the guest's UUID exists on this host
     starts_at_boot: bool  # a domain with the guest's UUID or name is started when this host boots
     clock_ns: Count  # the host's wall clock
-    fence_detail: Annotated[str, FreeText(256)] = ""  # the fence method, or why it would fail
+    fence_detail: Annotated[str, FreeText(512)] = ""  # the fence method, or why it would fail
     start_problem: _Problem | None = None  # why this host could not start the guest
     announce_problem: _Problem | None = None  # why it could not announce the guest's addresses after a failover
     split_brain: _Problem | None = None  # why the secondary would refuse to replace its copy of the guest

@@ -188,7 +188,7 @@ class PeerShutdownRequested(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class PeerFenced(PrimaryEvent):
-    """The secondary's host is powered off, according to the operator or the fence command."""
+    """The secondary's host is powered off, according to the operator or the fence."""
 
     later_term: int  # for the next engine: above any term that the secondary can have taken
     last_contact_ns: int = 0  # as in Tick
@@ -444,7 +444,7 @@ class CheckPeerExit(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class FenceSecondary(Instruction):
-    """Run --peer-fence-command. Result: PeerFenced or FenceFailed."""
+    """Power off the secondary's host. Result: PeerFenced or FenceFailed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -194,7 +194,7 @@ def fence_failed(cause: str) -> Problem:
         "The secondary is unreachable, and fencing its host failed",
         cause,
         consequence,
-        "Check --peer-fence-command and the fence device. See `checkpointd runbook disconnected`.",
+        "Check the fence device. See `checkpointd runbook disconnected`.",
     )
 
 
@@ -457,7 +457,7 @@ def readiness(
     """Return why the guest is not protected, or why its output is blocked.
 
     `since`, `now`: Unix times; `since` is when `state` began. `waiting_ns`: age of the oldest buffered packet.
-    `delay_limited`: --max-output-delay is set. `fences`: --peer-fence-command is set.
+    `delay_limited`: --max-output-delay is set. `fences`: --on-peer-loss fence is set.
     """
     problem = None
     if state is PrimaryState.HANDED_OVER:
@@ -478,7 +478,7 @@ def readiness(
     if problem is None or reachable or not (blocked or state in INTERRUPTED):
         return problem
     if fences:
-        hint = f"Start the secondary at {secondary}, or wait for --peer-fence-command to fence its host. If both fail,"
+        hint = f"Start the secondary at {secondary}, or wait until its host is fenced. If both fail,"
     else:
         hint = f"Start the secondary at {secondary}. If that is impossible,"
     hint += f" make sure that its host is powered off, then run `checkpointd standalone {shlex.quote(guest)} --force`."

@@ -65,6 +65,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+# ns after a failed fence in which a request that it had sent may still cut the power. The primary's output may be
+# blocked for this long, and devices switch within a few seconds.
+LATE_FENCE_NS = 5_000_000_000
 GUEST_POLL_NS = 1_000_000_000  # how often to check that a promoted guest still runs here
 EVENTS_LOGGED = 20  # with an alarm that indicates a bug
 # States in which the guest is either protected or not expected to be.
@@ -89,7 +92,7 @@ class GuestDriver:
         timeouts, clock = context.timeouts, context.clock
         self.uuid = uuid = record.uuid
         self.managed = managed = record.cluster is not None  # a guest that joins or leaves a cluster gets a new driver
-        policy = FailoverPolicy(context.engine_restart_ns, timeouts.fence_ns)
+        policy = FailoverPolicy(context.engine_restart_ns, min(timeouts.fence_ns, LATE_FENCE_NS))
         self.machine = ClusterMachine(policy, record) if managed else SecondaryMachine(policy, record, unfinished)
         self.trace = EventTrace()
         self._reporter = GuestReporter(uuid, self.machine, name, unfinished, last)
@@ -224,7 +227,7 @@ class GuestDriver:
         if stall := self._storage_stall():
             return stall
         if state not in READY_STATES or machine.session.resync_reason:
-            return machine.reason or machine.session.resync_reason
+            return self._reporter.reason or machine.session.resync_reason
         return self._monitor.problem() if state is SecondaryState.STANDBY else None
 
     def status(self) -> ReplicaStatus:
@@ -462,7 +465,7 @@ class GuestDriver:
                 self._raise_new_alarm(conflict)
                 self.store_conflict(conflict, lambda: self._connections.refuse(session, step.code, text))
             case ev.SendRefused(session, code, text):
-                self._connections.refuse(session, code, text)
+                self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
             case ev.SendAck(epoch, part, final):
                 failpoints.point("secondary.before-ack")
                 self._receiver.acked(epoch, part, final=final)
@@ -531,7 +534,7 @@ class GuestDriver:
                         events,
                     )
             case ev.LogExitDelay(problem, urgent):
-                log.log(logging.ERROR if urgent else logging.INFO, "%s: %s", self.label, problem)
+                log.log(logging.ERROR if urgent else logging.INFO, "%s: %s", self.label, self._reporter.named(problem))
             case _:
                 assert_never(step)
 
@@ -611,12 +614,12 @@ class GuestDriver:
             self._raise_alarm(problem)
 
     def _raise_alarm(self, problem: Problem) -> None:
-        self._alarm = problem
+        self._alarm = problem = self._reporter.named(problem)
         self._metrics.alarm()
         log.error("%s: %s", self.label, problem)
 
     def _raise_new_alarm(self, problem: Problem) -> None:
-        if problem != self._alarm:
+        if self._reporter.named(problem) != self._alarm:
             self._raise_alarm(problem)
 
     # ------------------------------------------------------------ results of jobs
@@ -677,7 +680,7 @@ class GuestDriver:
         if self.machine.term != term or self.state not in CLAIMS:
             raise OwnershipError(
                 f"{self.label} is not claimed in term {term}: its replica is {self.state} in term {self.machine.term}. "
-                f"{self.machine.reason or 'The primary is reachable.'}"
+                f"{self._reporter.reason or 'The primary is reachable.'}"
             )
 
     def after_replica_jobs(self, then: Callable[[], object]) -> None:

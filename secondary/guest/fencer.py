@@ -8,8 +8,8 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import PROOF_KEPT
-from checkpointd.ha.fencing.base import FenceResult, HostProbe, NoFence
-from checkpointd.ha.fencing.command import CommandFence, fence_environment
+from checkpointd.ha.fencing.base import FenceResult, FenceTarget, HostProbe, NoFence
+from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Side
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
@@ -35,7 +35,7 @@ PROBE_TIMEOUT = 1.0  # s; probing a process on this machine takes a millisecond,
 class FenceMethod(Enum):
     DISABLED = auto()  # --unsafe-no-fencing
     PROCESS = auto()  # kill the guest's process on this machine
-    COMMAND = auto()  # --fence-command powers off the guest's machine
+    POWER = auto()  # power off the guest's machine, if a fence is configured for its address
     UNAVAILABLE = auto()  # there is no automatic failover
 
 
@@ -45,12 +45,12 @@ def fence_method(options: SecondaryOptions, hypervisor: Hypervisor, host_boot: s
         return FenceMethod.DISABLED
     if hypervisor.process_fence is not None and host_boot == boot_id():
         return FenceMethod.PROCESS
-    return FenceMethod.COMMAND if options.fence_command else FenceMethod.UNAVAILABLE
+    return FenceMethod.POWER if options.has_fence else FenceMethod.UNAVAILABLE
 
 
 def fence_scope(options: SecondaryOptions, hypervisor: Hypervisor, host: HostIdentity) -> HostIdentity:
-    """Return what a fence of a guest on `host` stops: the entire machine for a fence command, otherwise `host`."""
-    if fence_method(options, hypervisor, host.boot_id) is FenceMethod.COMMAND:
+    """Return what a fence of a guest on `host` stops: the entire machine for a power-off, otherwise `host`."""
+    if fence_method(options, hypervisor, host.boot_id) is FenceMethod.POWER:
         return HostIdentity(host.boot_id, 0, 0)
     return host
 
@@ -63,19 +63,14 @@ def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: Domain
         case FenceMethod.PROCESS:
             assert hypervisor.process_fence is not None
             return hypervisor.process_fence(info.host)
-        case FenceMethod.COMMAND:
-            assert options.fence_command is not None
-            environment = fence_environment(info.uuid, info.name, info.domid, address, info.host.boot_id)
-            return CommandFence(options.fence_command, environment, options.fence_check)
         case FenceMethod.UNAVAILABLE if hypervisor.process_fence is not None and is_this_boot(info.host.boot_id):
             raise FenceError(
                 f"{info.name} is a process in another container of this machine. Run the secondary in that container."
             )
-        case FenceMethod.UNAVAILABLE:
-            raise FenceError(
-                f"No fence is configured for {info.name} on {address}. Set --fence-command to a command that powers "
-                "off that host, or use --unsafe-no-fencing."
-            )
+    fence = host_fence(options, FenceTarget(info.uuid, info.name, info.domid, address, info.host.boot_id))
+    if fence is None:
+        raise FenceError(f"{no_fence(address)} To accept the risk of a split brain instead, use --unsafe-no-fencing.")
+    return fence
 
 
 class Fencer:

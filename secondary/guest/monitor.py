@@ -55,7 +55,7 @@ class BackgroundCheck:
                 "readiness-check-hung",
                 f"The failover readiness check has hung for {elapsed_ns // 1_000_000_000} s. A failover would "
                 "hang too.",
-                "Check this host's file systems and the --fence-check command.",
+                "Check this host's file systems and its fence devices.",
             )
         return self._result
 
@@ -80,7 +80,7 @@ class BackgroundCheck:
 
 
 class FailoverMonitor:
-    """Checks every minute that this host could fail over one guest. A missing fence command or a full disk would
+    """Checks every minute that this host could fail over one guest. A missing fence agent or a full disk would
     otherwise be noticed only during the failover. Runs on the server thread, except _check().
     """
 

@@ -72,7 +72,12 @@ class GuestReporter:
     @property
     def reason(self) -> Problem | None:
         """Why the guest is in its state."""
-        return self._promotion or self._machine.reason
+        reason = self._promotion or self._machine.reason
+        return reason and self.named(reason)
+
+    def named(self, problem: Problem) -> Problem:
+        """Return `problem` with the guest's name, which the state machine does not have, in its commands."""
+        return problem.for_guest(self.name or self.uuid)
 
     def status(self, hello: Hello | None, detector: FailureDetector | None, now: int) -> ReplicaStatus:
         """Return the guest's fields for `checkpointd status`. `now` is by the driver's clock."""
@@ -106,6 +111,7 @@ class GuestReporter:
         `last_contact`: the Unix time of the primary's last message, if any.
         """
         state, reason = self._machine.state, self._machine.reason
+        reason = reason and self.named(reason)
         repeated = self._is_retry(state, reason)
         last, self._last = self._last, None
         if last is not None and last.state == state:  # an earlier process has reported it

@@ -97,7 +97,7 @@ class SecondaryMachine(MachineState):
     def __init__(self, policy: FailoverPolicy, record: Ownership, unfinished: FailoverRecord | None = None) -> None:
         """Start from the stored `record`. `unfinished`: a failover that an earlier process did not complete."""
         super().__init__(policy, record)
-        self._fence_timeout_ns = policy.fence_timeout_ns
+        self._late_fence_ns = policy.late_fence_ns
         self._out: list[ev.Instruction] = []  # of the current event
         self._recovering = False  # the first tick has to report an interrupted failover
         if unfinished is not None and unfinished.is_of(record):
@@ -737,7 +737,7 @@ class SecondaryMachine(MachineState):
             self._clear_failed_fence()
             failover.unproven_fence_epoch = None
         if failover.may_have_fenced:
-            failover.late_fence_until_ns = event.now_ns + self._fence_timeout_ns
+            failover.late_fence_until_ns = event.now_ns + self._late_fence_ns
         if event.no_override and failover.override_reason:
             problem = failover.override_reason
         else:

@@ -73,8 +73,7 @@ class FailoverPolicy:
     # How long to wait for a new engine while the host is up and the guest is stalled. Also how far a guest may run
     # ahead of the replica before a failover needs an operator.
     engine_restart_ns: int
-    # How long fencing may take. A fence that timed out may still take effect for as long again.
-    fence_timeout_ns: int
+    late_fence_ns: int  # for how long a fence that has failed may still take effect
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""The primary and secondary hosts lose contact. Without an operator, exactly one survives and serves the guest.
+"""The primary and secondary hosts lose contact. One fences the other with fence_ipmilan, and serves the guest.
 
     deploy/test --campaign tests/campaign/test_partition.py
 
@@ -11,38 +11,45 @@ import datetime as dt
 import json
 import subprocess
 import sys
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support import ROOT
-from tests.support.chaos.operators.deployment import FENCE_TIMEOUT
 from tests.support.chaos.operators.machines import unsupported_reason
-from tests.support.chaos.partition import PRIMARY_WINDOW, SECONDARY_WINDOW
 from tests.support.docs.report import commit, machine, write_section
+from tests.support.rigs.bmc import missing_program
 
 SCENARIOS = {
     "plug": "the secondary host loses power",
     "freeze": "all processes of the secondary host are frozen",
-    "link": "the replication link is cut for longer than both fencing windows",
-    "switch": "the same, and the power switch is temporarily unreachable",
+    "link": "the replication link is cut",
+    "switch": "the same, and both BMCs fail until after the delay",
 }
 TIMES = 10  # in the campaign
-REPLY_DELAY = 2.0  # s from fencing to the guest's next reply, on a busy machine
+DELAY = 10  # s; the default of --fence-delay
+FENCE_TIME = 5.0  # s for the peer timeout, the fence and the guest's next reply
 
 
 @pytest.fixture(autouse=True)
 def _require_namespaces() -> None:
-    if reason := unsupported_reason():
+    if reason := unsupported_reason() or missing_program():
         pytest.skip(reason)
 
 
-def run(directory: Path, scenario: str, times: int) -> list[dict[str, Any]]:
+def run(directory: Path, scenario: str, times: int, delay: float) -> list[dict[str, Any]]:
     """Run a scenario several times in new namespaces, and check each result."""
     done = subprocess.run(
-        [sys.executable, "-m", "tests.support.chaos.partition", str(directory / "s"), scenario, "--times", str(times)],
+        [
+            sys.executable,
+            "-m",
+            "tests.support.chaos.partition",
+            str(directory / "s"),
+            scenario,
+            f"--times={times}",
+            f"--delay={delay}",
+        ],
         env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
         capture_output=True,
         text=True,
@@ -58,38 +65,40 @@ def run(directory: Path, scenario: str, times: int) -> list[dict[str, Any]]:
 
 
 def check(scenario: str, result: dict[str, Any]) -> None:
-    assert len(result["left"]) == 1, result
     if scenario in ("plug", "freeze"):
         assert result["left"] == [result["home"]], result
         assert result["same_engine"], "the primary was restarted"
-    for (at, whom), (then, other) in pairwise(result["asked"]):
-        assert whom == other or then - at > FENCE_TIMEOUT, f"the hosts could have fenced each other: {result}"
+    elif scenario == "link":
+        assert len(result["left"]) == 1, result
+        assert result["left"] != [result["home"]], "the primary did not wait"
+    else:  # both hosts retry, so both may be powered off
+        assert len(result["left"]) <= 1, result
 
 
+# The delay is long where the secondary must win, even on a busy machine, and short where the test waits for it.
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(("scenario", "delay"), [("freeze", 0.1), ("link", 600)])
 def test_partition_leaves_one_host_that_serves_the_guest(
-    tmp_path_factory: pytest.TempPathFactory, scenario: str
+    tmp_path_factory: pytest.TempPathFactory, scenario: str, delay: float
 ) -> None:
-    (result,) = run(tmp_path_factory.mktemp("s"), scenario, 1)
+    (result,) = run(tmp_path_factory.mktemp("s"), scenario, 1, delay)
     assert result["home"] == "a"
 
 
 @pytest.mark.campaign
-def test_partition_repeated_ten_times_always_leaves_one_host(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_partition_repeated_ten_times_never_leaves_two_copies(tmp_path_factory: pytest.TempPathFactory) -> None:
     rows = []
     for scenario, text in SCENARIOS.items():
-        results = run(tmp_path_factory.mktemp("s"), scenario, TIMES)
-        outages = sorted(result["outage_s"] for result in results)
+        results = run(tmp_path_factory.mktemp("s"), scenario, TIMES, DELAY)
+        outages = sorted(result["outage_s"] for result in results if result["left"])
         if scenario in ("plug", "freeze"):  # timing is checked only here, where no other tests load the machine
-            assert outages[-1] < SECONDARY_WINDOW + 1 + REPLY_DELAY, results
+            assert outages[-1] < DELAY + FENCE_TIME, results
         stayed = sum(result["left"] == [result["home"]] for result in results)
-        middle = outages[len(outages) // 2]
-        rows.append(f"| {text} | {len(results)} of {TIMES} | {stayed} | {middle} s | {outages[-1]} s |")
+        times = f"{outages[len(outages) // 2]} s | {outages[-1]} s" if outages else "|"
+        rows.append(f"| {text} | {TIMES} | {stayed} | {len(outages) - stayed} | {TIMES - len(outages)} | {times} |")
     write_section(
         "partition",
-        f"{dt.datetime.now(dt.UTC).date()}, {commit()}. Machine: {machine()}.\n"
-        f"The secondary's fencing window was {SECONDARY_WINDOW:g} s, the primary's {PRIMARY_WINDOW:g} s.\n\n"
-        "| scenario | one host survived and served | the primary survived | median outage | longest outage |\n"
-        "|---|---|---:|---:|---:|\n" + "\n".join(rows) + "\n",
+        f"{dt.datetime.now(dt.UTC).date()}, {commit()}. Machine: {machine()}.\n\n"
+        "| scenario | runs | primary left | secondary left | both off | median outage | longest outage |\n"
+        "|---|---:|---:|---:|---:|---:|---:|\n" + "\n".join(rows) + "\n",
     )

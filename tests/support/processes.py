@@ -9,8 +9,10 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+
+from checkpointd.util.proc import HostIdentity, ProcessWatch
 
 # s; default for events that should take milliseconds, with margin for an overloaded machine
 TIMEOUT = 60.0
@@ -30,6 +32,13 @@ def until(condition: Callable[[], object], description: str, timeout: float = TI
             raise WaitTimeoutError(f"{description}: not within {timeout:.0f} s")
         time.sleep(wait)
         wait = min(1.1 * wait, MAX_POLL_INTERVAL)
+
+
+def wait_exited(process: HostIdentity, timeout: float = TIMEOUT) -> None:
+    """Wait until all threads of a process have exited. It need not be a child. Raises WaitTimeoutError."""
+    with closing(ProcessWatch(process)) as watch:
+        if not watch.gone(timeout):
+            raise WaitTimeoutError(f"process {process.pid} did not exit within {timeout:.0f} s")
 
 
 def wait_stopped(child: int, timeout: float = TIMEOUT) -> bool:

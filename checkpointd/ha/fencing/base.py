@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from checkpointd.util.problem import Problem
+
+CHECK_TIMEOUT: Final = 30.0  # s; ipmitool takes 20 s to report an unreachable BMC, and the operator should see that
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +44,7 @@ class Fence(Protocol):
     def check(self) -> Problem | None:
         """Test the fence without affecting the old guest, and return why fence() would fail.
 
-        May take many seconds, so call it on a separate thread. fence() and close() cancel it.
+        May take many seconds, so call it on a separate thread. close() cancels it.
         """
         return None
 
@@ -52,6 +57,37 @@ class Fence(Protocol):
         ...
 
     def close(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class FenceTarget:
+    """The peer host that is fenced for one guest."""
+
+    uuid: str  # of the guest
+    name: str
+    domid: int | None  # None: the guest has no domain there
+    address: str  # IP address of the host
+    boot_id: str  # of the host, as util.proc.boot_id() returns it there
+    # By time.monotonic_ns(): when a message from that boot had been received. Earlier results do not apply to it.
+    alive_ns: int = field(default_factory=time.monotonic_ns)
+
+
+class HostFence(Fence):
+    """A fence that the operator has configured for another host. str() returns the names of its programs."""
+
+    testable = True  # False: check() tests nothing
+
+    def __init__(self, target: FenceTarget, cancelled: Callable[[], bool]) -> None:
+        """`cancelled` is polled during fence(), and ends it by returning True."""
+        self._target = target
+        self._cancelled = cancelled
+        self._closed = False
+
+    def probe(self, timeout: float) -> HostProbe:
+        return HostProbe(None, None, f"{self._target.address} is unresponsive, and cannot be probed")
+
+    def close(self) -> None:
+        self._closed = True
 
 
 class NoFence(Fence):

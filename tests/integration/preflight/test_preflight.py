@@ -222,7 +222,7 @@ def test_command_accepts_primary_options_and_prints_json(
     assert cli.main([*arguments, "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert (document["schema"], document["exit_code"]) == (2, 0)
-    # The pair has no --peer-fence-command.
+    # The primary does not fence its secondary.
     assert [result["name"] for result in document["items"] if result["verdict"] != "ok"] == ["peer loss"]
     assert cli.main(arguments) == 0
     lines = capsys.readouterr().out.splitlines()

@@ -220,7 +220,7 @@ def test_stop_with_unstartable_fenced_guest_delays_exit(
     (logged,) = [text for text in caplog.messages if "Exit is delayed: the old guest is stopped" in text]
     assert "epoch 1 is the only copy" in logged
     assert str(start_error) in logged
-    assert "To drop this copy, run `checkpointd discard GUEST`" in logged
+    assert f"To drop this copy, run `checkpointd discard {INFO.name}`" in logged
     assert lab.secondary.records.load(INFO.uuid).failover is not None
     assert lab.secondary.service.status().stopping
     hypervisor.start_error = None
@@ -234,7 +234,7 @@ def test_missing_fence_is_reported_at_session_start(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
     until(lambda: lab.secondary.domain()["fence_problem"], "the fence check")
     domain = lab.secondary.domain()
-    assert "No fence is configured for g on 127.0.0.1. Set --fence-command" in problem_text(domain["fence_problem"])
+    assert "No fence is configured for 127.0.0.1. Add a [[fence]] table" in problem_text(domain["fence_problem"])
     assert problem_text(domain["fence_problem"]) in problem_text(domain["alarm"])
     engine.close()
     assert "--fence-command" in problem_text(lab.secondary.wait_state(SecondaryState.FAILED)["reason"])
@@ -393,7 +393,7 @@ def test_fence_command_with_live_neighbour_is_not_run(lab: SecondaryLab, beside:
 
 
 def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, beside: Path) -> None:
-    assert "`checkpointd failover GUEST --force`" in problem_text(
+    assert f"`checkpointd failover {INFO.name} --force`" in problem_text(
         lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
     )
     until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")

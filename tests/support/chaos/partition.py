@@ -1,4 +1,4 @@
-"""Partition scenarios for a primary host and a secondary host that can fence each other, without an operator.
+"""Partition scenarios for a primary host and a secondary host that fence each other with fence_ipmilan.
 
 `python -m tests.support.chaos.partition DIRECTORY SCENARIO --times N` runs one scenario N times in new namespaces, and
 prints the results as JSON. The documented recovery restores protection between two runs.
@@ -18,22 +18,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tests.support import ROOT
-from tests.support.chaos.operators.deployment import FENCE_TIMEOUT, Deployment
+from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment
 from tests.support.chaos.operators.machines import BOX
 from tests.support.processes import until
+from tests.support.rigs.bmc import Bmc
 
 if TYPE_CHECKING:
     from tests.support.chaos.operators.deployment import Guest, GuestProcess
     from tests.support.chaos.operators.machines import Machine
 
 INSIDE = "--inside"
+SCENARIOS = ("plug", "freeze", "link", "switch")
 REPAIR = 60.0  # s until protection is restored
-STEP = 0.05  # s between two polls
-PEER_TIMEOUT = 1.0  # s; the secondary's heartbeat timeout
-# s of a fencing window in which no command runs, or by which one may start late.
-MARGIN = 2.0
-SECONDARY_WINDOW, PRIMARY_WINDOW = PEER_TIMEOUT + FENCE_TIMEOUT + MARGIN, FENCE_TIMEOUT + MARGIN
-ROUND = SECONDARY_WINDOW + PRIMARY_WINDOW
+BMC_OUTAGE = 5.0  # s at most for which the BMCs still fail once both hosts try to fence
 
 
 def log_line(text: str) -> None:
@@ -41,23 +38,39 @@ def log_line(text: str) -> None:
 
 
 class PartitionedPair(Deployment):
-    """The random operators' deployment with one guest, whose primary can fence the secondary host."""
+    """The random operators' deployment with one guest, whose primary can fence the secondary host.
 
-    def __init__(self, directory: Path, seed: int) -> None:
+    Each host has its own BMC, so that nothing but the delay prevents a double fence.
+    """
+
+    def __init__(self, directory: Path, seed: int, delay: float) -> None:
+        """`delay`: --fence-delay in seconds."""
         self.rng = random.Random(seed)
+        self._delay = delay
+        self._config = directory / "checkpointd.toml"
         super().__init__(directory, 1, seed, log_line)
+        self._bmcs = {name: Bmc(directory / f"bmc-{name}", manual=True, address="0.0.0.0") for name in HOSTS}
+        self._served = dict.fromkeys(HOSTS, 0)  # requests to power off
+        tables = []
+        for machine in self.machines:  # the other host reaches the BMC over its link to the clients
+            device = self._bmcs[machine.name].device(machine.link, ip=f"10.78.{self.other(machine).number}.1")
+            tables.append(
+                f'[[fence]]\nhost = "{device.host}"\nagent = "{device.agent}"\noptions = "{device.options[0]}"\n'
+            )
+        self._config.write_text("".join(tables))
 
     def engine_arguments(self, guest: Guest, process: GuestProcess) -> list[str]:
-        fence = ("--on-peer-loss", "continue", "--peer-fence-command", str(self.switch.command))
-        return [*super().engine_arguments(guest, process), *fence, "--fence-delay", f"{SECONDARY_WINDOW:g}s"]
+        fence = ("--config", str(self._config), "--on-peer-loss", "fence", "--fence-delay", f"{self._delay:g}s")
+        return [*super().engine_arguments(guest, process), *fence]
 
     def secondary_arguments(self, machine: Machine) -> list[str]:
-        arguments = super().secondary_arguments(machine)
-        arguments[arguments.index("--peer-timeout") + 1] = f"{PEER_TIMEOUT * 1000:.0f}ms"
-        return arguments
+        return ["secondary", "--config", str(self._config), "--listen", machine.link, "--namespace", NAMESPACE]
 
     def run(self, scenario: str) -> dict[str, Any]:
         """Run one scenario, and return its result."""
+        for name, bmc in self._bmcs.items():
+            self._served[name] = bmc.off_requests
+            bmc.set_power(on=True)
         missing = self.recover(REPAIR)
         assert not missing, missing
         (guest,) = self.guests
@@ -65,43 +78,54 @@ class PartitionedPair(Deployment):
         assert clients is not None
         secondary, engine = self.other(home), self.engine(guest)
         clients.longest_outage()
-        asked = len(self.switch.asked)
-        began = time.monotonic()
         if scenario == "plug":
-            secondary.cut_power()
-            self.died(secondary, "power cut")
+            self._power_off(secondary)
         elif scenario == "freeze":
             secondary.signal_all(signal.SIGSTOP)
-        else:
-            if (
-                scenario == "switch"
-            ):  # the power switch is unreachable too, and recovers in either host's fencing window
-                self.switch.fail(self.rng.uniform(0, 2 * ROUND))
+        elif scenario == "link":
             secondary.plug("link", up=False)
-        self._wait(began, 3 * ROUND if scenario == "switch" else ROUND)
-        left = [machine.name for machine in self.machines if machine.on]
+        else:
+            for bmc in self._bmcs.values():
+                bmc.set_failing(failing=True)
+            secondary.plug("link", up=False)
+            time.sleep(self._delay + self.rng.uniform(1, BMC_OUTAGE))
+            for bmc in self._bmcs.values():
+                bmc.set_failing(failing=False)
+        until(lambda: len(self._serve_bmcs()) < len(HOSTS), "a fence")
         now = time.monotonic()
-        until(lambda: clients.replied_since(now), "a reply from the guest without operator action")
+        until(lambda: not self._serve_bmcs() or clients.replied_since(now), "a reply without operator action")
         result = {
             "home": home.name,
-            "left": left,
+            "left": self._serve_bmcs(),
             "outage_s": round(clients.longest_outage(), 1),
             "same_engine": self.engine(guest) is engine,
-            "asked": [(round(at - began, 1), whom) for at, whom in self.switch.asked[asked:]],
         }
         secondary.plug("link", up=True)
         return result
 
-    def _wait(self, began: float, seconds: float) -> None:
-        """Wait until `seconds` after `began`, without intervening."""
-        while time.monotonic() < began + seconds:
-            time.sleep(STEP)
+    def _serve_bmcs(self) -> list[str]:
+        """Cut the power of each host whose BMC has received a request. Return the names of the hosts that are on."""
+        for machine in self.machines:
+            if machine.on and self._bmcs[machine.name].off_requests > self._served[machine.name]:
+                self._power_off(machine)
+        return [machine.name for machine in self.machines if machine.on]
+
+    def _power_off(self, machine: Machine) -> None:
+        machine.cut_power()
+        self.died(machine, "power cut")
+        self._bmcs[machine.name].set_power(on=False)
+
+    def close(self) -> None:
+        super().close()
+        for bmc in self._bmcs.values():
+            bmc.close()
 
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.partition", description=__doc__)
     parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
-    parser.add_argument("scenario", choices=("plug", "freeze", "link", "switch"))
+    parser.add_argument("scenario", choices=SCENARIOS)
+    parser.add_argument("--delay", type=float, default=10.0, help="--fence-delay in seconds")
     parser.add_argument("--times", type=int, default=1)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
@@ -111,7 +135,7 @@ def main(arguments: list[str]) -> int:
         path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
         return subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode
     options.directory.mkdir(parents=True)
-    with PartitionedPair(options.directory, options.seed) as hosts:
+    with PartitionedPair(options.directory, options.seed, options.delay) as hosts:
         results = [hosts.run(options.scenario) for _ in range(options.times)]
         violations = hosts.violations
     violations += [text for machine in hosts.machines for text in machine.tracebacks()]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import select
 import signal
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -19,7 +17,6 @@ from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.util.errors import OwnershipError
-from checkpointd.util.proc import open_pidfd
 from tests.support.oracles.kv_history import Clients, read_input_logs, surviving_history, unexplained_replies
 from tests.support.processes import (
     TIMEOUT,
@@ -28,6 +25,7 @@ from tests.support.processes import (
     send_signal,
     state_of,
     until,
+    wait_exited,
     with_environment,
 )
 
@@ -88,9 +86,7 @@ class Installation:
             with closing(UdpTransport(self._address)) as transport:
                 transport.send(b"operator 1 poweroff")
             until(lambda: not self.hosts(), "the guest's shutdown")
-            if (pidfd := open_pidfd(info.host)) is not None:  # the process keeps the domain ID locked until it exits
-                select.select([pidfd], [], [], TIMEOUT)
-                os.close(pidfd)
+            wait_exited(info.host)  # the process keeps the domain ID locked until it exits
         argv = *GUEST, "--listen", self._address, "--namespace", namespace, "--uuid", self.info.uuid
         if not wait_booted(self.rig.guest(DOMID, *argv)):
             override = "failover" if self.records(namespace).load(self.info.uuid).replicas else "standalone"

@@ -228,7 +228,7 @@ class ScriptedEngine:
         first_epoch: int = 1,
     ) -> None:
         """`static`: the records at the start of its stream. `tail`: those at the end of each epoch."""
-        endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *ports)
+        endpoint = Endpoint("127.0.0.1", keys.trusted().get("beta", keys.own().public), *ports)
         self.got: list[m.Message] = []
         self.fatal: list[BaseException] = []
         self.session, self.term = session, term
@@ -309,6 +309,7 @@ class SecondaryLab:
         self.context = new_context()
         self.primary_keys, self.secondary_keys = KeyStore(directory / "primary-keys"), KeyStore(directory / "keys")
         self.secondary_keys.trust("alpha", self.primary_keys.own().public)
+        self.primary_keys.trust("beta", self.secondary_keys.own().public)
         self.secondary = SecondaryRig(directory, self.context, self.secondary_keys)
         self.engines: list[ScriptedEngine] = []
 
@@ -320,7 +321,7 @@ class SecondaryLab:
     def supervisor(self, session: int = 7, term: int = 1) -> SupervisorLink:
         """Return the link of a dead engine's supervisor. The test closes it."""
         keys = self.primary_keys
-        endpoint = Endpoint("127.0.0.1", keys.trusted()["loopback"], *self.secondary.ports)
+        endpoint = Endpoint("127.0.0.1", keys.trusted()["beta"], *self.secondary.ports)
         return SupervisorLink(self.context, endpoint, keys.own(), session=session, term=term)
 
     def restart_secondary(self, **options: Any) -> None:

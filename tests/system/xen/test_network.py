@@ -176,7 +176,7 @@ def test_hotplugged_nic_is_blocked_from_the_start(rig: Rig, wire: Wire) -> None:
 @pytest.mark.loses_host
 def test_secondary_host_loss_with_fencing_releases_output(rig: Rig, wire: Wire) -> None:
     """Host a receives no more acks, fences host b, and releases the guest's output."""
-    protect(rig, "--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
+    protect(rig, "--on-peer-loss", "fence", "--fence-command", "lab-fence")
     with Client(wire) as client:
         client.wait(3)
         pulled = time.monotonic()
@@ -186,11 +186,9 @@ def test_secondary_host_loss_with_fencing_releases_output(rig: Rig, wire: Wire) 
 
 @pytest.mark.loses_host
 def test_replication_link_cut_leaves_exactly_one_host(rig: Rig, wire: Wire) -> None:
-    """Either host can fence the other. Exactly one does, and its guest replies. An emulated host may miss its first
-    fencing window, so the windows are short enough to allow several.
-    """
-    argv = ("--on-peer-loss", "continue", "--peer-fence-command", "lab-fence")
-    protect(rig, *argv, secondary_args=("--fence-timeout", "20s"))
+    """Either host can fence the other. The primary waits, so exactly one does, and its guest replies."""
+    argv = ("--on-peer-loss", "fence", "--fence-command", "lab-fence", "--fence-delay", "20s")
+    protect(rig, *argv)
     with Client(wire) as client:
         client.wait(3)
         rig.a.monitor("set_link link off")

@@ -50,6 +50,8 @@ def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     config.write_text(
         f"# {PLANTED['comment']}\n[secondary]\nlisten = '192.0.2.2'\n"
         f"fence-command = 'fence_ipmilan -p{PLANTED['config']} password={PLANTED['variable']}'\n"
+        f"[[fence]]\nhost = '192.0.2.1'\nagent = 'fence_apc'\noptions = '{tmp_path}/outlet'\n"
+        f"[[fence]]\nhost = '192.0.2.1'\nagent = 'fence_apc'\noptions = '{PLANTED['comment']}'\n"
     )
     program(bin_dir, "journalctl", f"xen: password: {PLANTED['log']}\nnbd0: https://me:{PLANTED['address']}@nas/disk")
     program(bin_dir, "xenstore-ls", f"/b/vbd/4/51712/params = rbd:key={PLANTED['storage']}\n/b/vbd/4/51712/state = 4")
@@ -85,6 +87,7 @@ def test_archive_contains_every_part(report: dict[str, str]) -> None:
         "status.json": '"daemons": []',
     }
     assert [part for part, text in wanted.items() if text not in report[part]] == []
+    assert 'agent = "fence_apc"' in report["config.txt"]
 
 
 def test_failing_part_does_not_affect_the_others(tmp_path: Path) -> None:

@@ -175,13 +175,13 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     assert expected == [
         "--intreval=3: no such option; did you mean --interval?",
         "CHECKPOINTD_DELTA_CACHEE: no such option; did you mean CHECKPOINTD_DELTA_CACHE?",
-        f"{file}:9: 'primry' is not one of the tables [primary], [secondary], [agent]",
+        f"{file}:9: 'primry' is not one of the tables [primary], [secondary], [agent], [[fence]]",
         f"{file}:5: interval must be a string in quotes, not 100",
         f"{file}:6: no such option: hart-beat; did you mean heartbeat?",
         f"{file}:8: no-metrics must be true or false, not 'yes'",
         f"{file}:7: checkpoint-buffers: 1 is not between 2 and 16",
         "CHECKPOINTD_DELTA_CACHE: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
-        "--on-peer-loss: 'pray' is not one of block, continue",
+        "--on-peer-loss: 'pray' is not one of block, continue, fence",
         "--guest, --domid, --uuid: no guest was specified. Give its name, domain ID or UUID",
     ]
 
@@ -255,7 +255,7 @@ def test_every_choice_is_accepted() -> None:
     for cls, load, needed in ((PrimaryOptions, primary, ("--domid", "4")), (SecondaryOptions, secondary, ())):
         for name, row in options.rows(cls).items():
             for choice in row.kind.metavar.split("|") if row.kind.metavar.islower() else ():
-                more = ("--replica-dir", "/x") if choice == "disk" else ()
+                more = {"disk": ("--replica-dir", "/x"), "fence": ("--fence-command", "off")}.get(choice, ())
                 load(*needed, f"--{options.name_of(name)}={choice}", *more)
 
 

@@ -19,7 +19,9 @@ import pytest
 
 from checkpointd.daemon.options import command
 from checkpointd.daemon.units import BadValueError
-from checkpointd.ha.fencing.command import CommandFence, FenceCheck, fence_environment
+from checkpointd.ha.fencing import program
+from checkpointd.ha.fencing.base import FenceTarget
+from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import ProcessWatch, identify
@@ -28,7 +30,7 @@ from tests.support.processes import state_of, until
 INFO = DomainInfo(
     "12345678-1234-4234-8234-123456789abc", 4, "web; rm -rf /", 9, 9, "xen", HostIdentity("b0/4026532000", 0, 0)
 )
-TARGET = fence_environment(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
+TARGET = FenceTarget(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
 LIMIT = 30.0  # s; for commands that should finish immediately
 SHORT = 0.2  # s; for commands that must time out
 
@@ -119,9 +121,9 @@ def test_fence_unkillable_command_returns_and_reports_pid(monkeypatch: pytest.Mo
     command = shell("sleep 600")
     with monkeypatch.context() as patch:
         patch.setattr(os, "killpg", lambda *_: None)
-        patch.setattr("checkpointd.ha.fencing.command.KILL_TIMEOUT", SHORT)
+        patch.setattr("checkpointd.ha.fencing.program.KILL_TIMEOUT", SHORT)
         result = command.fence(SHORT)
-    (process,) = command._undead
+    process = program._unkillable.pop()
     assert not result.fenced
     assert f"pid {process.pid} was killed but hangs in the kernel" in result.detail
     os.killpg(process.pid, signal.SIGKILL)
@@ -130,8 +132,9 @@ def test_fence_unkillable_command_returns_and_reports_pid(monkeypatch: pytest.Mo
 
 DAEMON = f"""
 import sys
-from checkpointd.ha.fencing.command import CommandFence, fence_environment
-CommandFence(sys.argv[1:], fence_environment("{INFO.uuid}", "web", 4, "192.0.2.7", "b0")).fence({LIMIT})
+from checkpointd.ha.fencing.base import FenceTarget
+from checkpointd.ha.fencing.command import CommandFence
+CommandFence(sys.argv[1:], FenceTarget("{INFO.uuid}", "web", 4, "192.0.2.7", "b0")).fence({LIMIT})
 """
 
 
@@ -186,14 +189,15 @@ def test_probe_reports_unknown() -> None:
 # ---------------------------------------------------------------- --fence-check
 
 
-def check(script: str) -> FenceCheck:
-    environment = fence_environment(INFO.uuid, INFO.name, INFO.domid, "192.0.2.7", INFO.host.boot_id)
-    return FenceCheck(("/bin/sh", "-c", script), environment)
+def check(script: str) -> CommandFence:
+    return CommandFence(("/bin/false",), TARGET, ("/bin/sh", "-c", script))
 
 
 def test_check_failure_reports_target_and_output() -> None:
-    assert check("echo on").run() is None
-    message = str(check('echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_DOMID: no route to its IPMI"; exit 3').run())
+    assert check("echo on").check() is None
+    message = str(
+        check('echo "$CHECKPOINTD_FENCE_HOST $CHECKPOINTD_FENCE_DOMID: no route to its IPMI"; exit 3').check()
+    )
     assert "--fence-check /bin/sh for 192.0.2.7 failed (exit code 3)" in message
     assert message.endswith(
         ": 192.0.2.7 4: no route to its IPMI. Run that command by hand, and repair the fence device, its network path "
@@ -202,12 +206,12 @@ def test_check_failure_reports_target_and_output() -> None:
 
 
 def test_check_missing_command_is_reported() -> None:
-    assert "no such command" in str(FenceCheck(["/nonexistent/status"], {"CHECKPOINTD_FENCE_HOST": "a"}).run())
+    assert "no such command" in str(CommandFence(["/bin/false"], TARGET, ["/nonexistent/status"]).check())
 
 
 def test_check_timeout_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("checkpointd.ha.fencing.command.CHECK_TIMEOUT", SHORT)
-    assert "timed out after 0.2 s" in str(check("sleep 600").run())
+    assert "timed out after 0.2 s" in str(check("sleep 600").check())
 
 
 def test_check_never_runs_fence_command(tmp_path: Path) -> None:

@@ -489,7 +489,7 @@ def test_missing_or_broken_peer_fence_is_a_warning(problem: Problem | None, word
     result = result_of(with_config(has_peer_fence=problem is not None, peer_fence_problem=problem), "peer loss")
     assert result.verdict is Verdict.WARNING
     assert word in result.message
-    assert "--peer-fence-command" in result.hint
+    assert "fence" in result.hint
 
 
 @pytest.mark.parametrize(("ahead_ms", "word"), [(90_000, "1m30s ahead"), (-2_500, "2.5s behind")])

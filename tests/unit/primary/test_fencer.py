@@ -30,7 +30,7 @@ FAILS = ("/bin/sh", "-c", f"{PRINT_TARGET}; exit 1")
 class Site:
     """A control link that was lost half a minute ago."""
 
-    def __init__(self, *command: str) -> None:
+    def __init__(self, *command: str, check: tuple[str, ...] | None = None) -> None:
         self.link = SimpleNamespace(
             last_received_ns=time.monotonic_ns() - 33 * S,
             lost_ns=time.monotonic_ns() - 30 * S,
@@ -39,7 +39,11 @@ class Site:
         self.peer = SimpleNamespace(hello_ack=HELLO_ACK)
         self.results: SimpleQueue[e.PrimaryEvent] = SimpleQueue()
         options = PrimaryOptions(
-            domid=4, fence_timeout=60 * S, on_peer_loss="continue", peer_fence_command=command or None
+            domid=4,
+            fence_timeout=60 * S,
+            on_peer_loss="fence" if command else "continue",
+            fence_command=command or WORKS,
+            fence_check=check,
         )
         self.fence = SecondaryFencer(options, INFO, 3, cast("Any", self.peer), cast("Any", self.link), self.results.put)
 
@@ -59,7 +63,7 @@ def test_fence_failure_reports_error() -> None:
     site.fence.start()
     failed = site.results.get(timeout=30)
     assert isinstance(failed, e.FenceFailed)
-    assert "--peer-fence-command /bin/sh for 192.0.2.2 failed (exit code 1)" in str(failed.error)
+    assert "--fence-command /bin/sh for 192.0.2.2 failed (exit code 1)" in str(failed.error)
 
 
 def test_fence_peer_responds_before_start_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +99,7 @@ def test_can_fence_is_false_until_reconnecting_has_failed() -> None:
     assert not site.fence.can_fence()
 
 
-def test_can_fence_without_command_is_false() -> None:
+def test_can_fence_without_on_peer_loss_fence_is_false() -> None:
     assert not Site().fence.can_fence()
 
 
@@ -106,9 +110,29 @@ def test_can_fence_before_first_session_is_false() -> None:
     assert not site.fence.can_fence()
 
 
-def test_check_command_reports_missing_executable() -> None:
-    assert Site(*WORKS).fence.check_command() is None
-    problem = Site("no-such-program").fence.check_command()
-    assert problem is not None
-    assert "--peer-fence-command" in problem.message
-    assert "no-such-program" in problem.message
+def checked(site: Site, now_ns: int) -> str:
+    """Run a check if one is due, and return the resulting problem's code, or ""."""
+    site.fence.check_if_due(now_ns)
+    site.fence._check_call.wait(30)
+    return site.fence.problem.code if site.fence.problem else ""
+
+
+def test_check_reports_missing_executable() -> None:
+    site = Site("no-such-program")
+    site.link.lost_ns = None
+    assert checked(site, 0) == "fence-not-executable"
+
+
+def test_check_runs_once_a_minute_and_after_reconnecting(tmp_path: Path) -> None:
+    on = tmp_path / "on"
+    site = Site(*WORKS, check=("test", "-e", str(on)))
+    assert checked(site, 0) == "", "the host of a lost secondary may be off"
+    site.link.lost_ns = None
+    assert checked(site, 0) == "fence-check-failed"
+    on.touch()
+    assert (checked(site, 59 * S), checked(site, 60 * S)) == ("fence-check-failed", "")
+    on.unlink()
+    site.link.lost_ns = 1
+    assert checked(site, 61 * S) == ""
+    site.link.lost_ns = None
+    assert checked(site, 62 * S) == "fence-check-failed"

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.xen.toolstack import permissions
-from checkpointd.hypervisor.xen.toolstack.xl import TIMEOUT, run
+from checkpointd.hypervisor.xen.toolstack.xl import TIMEOUT, run, vif_script
 from checkpointd.util.errors import HypervisorError, UsageError
 from checkpointd.util.problem import Problem
 
@@ -105,7 +105,7 @@ def unverified(config: str) -> list[str]:
 def slow_bridges(config: str, root: str = "/") -> list[str]:
     """List the guest's bridges that run STP on this host, which delays forwarding on a new port."""
     try:
-        bridges = {_bridge_name(nic) for nic in json.loads(config).get("nics", ()) if _script_of(nic) == "vif-bridge"}
+        bridges = {_bridge_name(nic) for nic in json.loads(config).get("nics", ()) if vif_script(nic) == "vif-bridge"}
         return sorted(name for name in bridges if _number(_bridge(name, Path(root)) / "bridge/stp_state"))
     except (ValueError, TypeError, AttributeError, RecursionError):
         return []
@@ -218,7 +218,7 @@ def _nics(fields: Fields, root: Path | None) -> Iterator[Requirement]:
             yield Requirement(f"driver domain {domain} serves vif {number}")
             continue
         script, bridge = str(nic.get("script") or "vif-bridge"), _bridge_name(nic)
-        match _script_of(nic):
+        match vif_script(nic):
             case "vif-bridge":
                 yield Requirement(f"bridge {bridge}", partial(_has_bridge, bridge))
                 yield Requirement(f"link state up on bridge {bridge}", partial(_is_not_down, bridge))
@@ -234,7 +234,7 @@ def _nics(fields: Fields, root: Path | None) -> Iterator[Requirement]:
             for name in (wanted, f"{wanted}-emu")[: 1 + emulated]:
                 yield Requirement(f"an unused interface name {name}", partial(_has_no_interface, name))
         yield from _script(script, root)
-        if _script_of(nic) == "vif-openvswitch-checkpointd":
+        if vif_script(nic) == "vif-openvswitch-checkpointd":
             yield from _script("vif-openvswitch", root)
         yield from map(_module, ("xen-netback", "tun")[: 1 + emulated])
 
@@ -288,10 +288,6 @@ def _is_qdisk(disk: Fields) -> bool:
     """Return whether QEMU in dom0 serves a disk. Without a backend, libxl chooses blkback for raw images only."""
     by_format = disk.get("format", "raw") != "raw" and not disk.get("backend")
     return (disk.get("backend") == "qdisk" or by_format) and not _driver_domain(disk)
-
-
-def _script_of(nic: Fields) -> str:
-    return os.path.basename(str(nic.get("script") or "vif-bridge"))
 
 
 def _bridge_name(nic: Fields) -> str:

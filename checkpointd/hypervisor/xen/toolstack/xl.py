@@ -16,7 +16,7 @@ from checkpointd.hypervisor.xen.eligibility import BuildInfo, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
 log = logging.getLogger(__name__)
 
@@ -72,9 +72,14 @@ class XlConfig(BuildInfo):
             ) from error
 
 
+def vif_script(nic: Mapping[str, Any]) -> str:
+    """Return the file name of the hotplug script of a NIC in xl's JSON configuration."""
+    return os.path.basename(str(nic.get("script") or "vif-bridge"))
+
+
 def _bypasses_start_gate(config: dict[str, Any]) -> bool:
     """Return whether a guest has a network, but no device whose hotplug script calls the start gate."""
-    vif_scripts = [os.path.basename(nic.get("script") or "vif-bridge") for nic in config.get("nics", ())]
+    vif_scripts = [vif_script(nic) for nic in config.get("nics", ())]
     gated = any(script in _CALL_HOOKS or "checkpointd" in script for script in vif_scripts)
     return (
         bool(vif_scripts)

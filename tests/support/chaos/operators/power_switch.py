@@ -37,7 +37,6 @@ class PowerSwitch(Closing):
         self._on_off = on_off
         self._lock = threading.Lock()  # serializes requests, so that two hosts cannot fence each other
         self._broken_until = self._hangs_until = 0.0
-        self.asked: list[tuple[float, str]] = []  # monotonic time in s and target host of each request
         self.command = directory / "fence"
         path = directory / "switch"
         self._listener = socket.socket(socket.AF_UNIX)
@@ -62,7 +61,6 @@ class PowerSwitch(Closing):
     def _serve_request(self, requester: socket.socket) -> None:
         with requester, suppress(OSError):
             address, _, boot_id = requester.recv(200).decode().partition(" ")
-            self.asked += [(time.monotonic(), machine.name) for machine in self._machines if machine.link == address]
             time.sleep(max(0.0, self._hangs_until - time.monotonic()))
             with self._lock:
                 if time.monotonic() < self._broken_until:

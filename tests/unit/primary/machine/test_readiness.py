@@ -73,7 +73,7 @@ def test_readiness_disconnected_suggests_override_before_output_blocks() -> None
 
 def test_readiness_with_fence_command_mentions_fencing() -> None:
     hint = problem(PrimaryState.DISCONNECTED, PEER_UNREACHABLE, reachable=False, fences=True).hint
-    assert "wait for --peer-fence-command" in hint
+    assert "wait until its host is fenced" in hint
     assert hint.endswith("`checkpointd standalone shop --force`.")
 
 

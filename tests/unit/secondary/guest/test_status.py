@@ -10,7 +10,7 @@ import pytest
 from checkpointd.daemon.history import StateChange, utc
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.secondary.guest.status import GuestReporter
-from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.problem import Problem
 from tests.support.rigs.secondary_machine import SECOND, UUID, active, feed, in_standby, machine, promoting, state
@@ -62,6 +62,15 @@ def test_retry_with_changing_failure_is_logged_each_minute(monkeypatch: pytest.M
         (60, SecondaryState.FAILED),
         (120, SecondaryState.FAILED),
     ]
+
+
+@pytest.mark.parametrize(("name", "word"), [("shop", "shop"), ("", UUID), ("my\\1 shop", "'my\\1 shop'")])
+def test_hint_names_the_guest_in_its_command(name: str, word: str) -> None:
+    secondary = in_standby()
+    reporter = GuestReporter(UUID, secondary, name)
+    secondary._enter(SecondaryState.ENGINE_LOST, problems.NEIGHBOURS_REACHABLE)
+    for text in reporter.report_change(SecondaryState.STANDBY, None).reason, reporter.status(None, None, 0).reason:
+        assert f"`checkpointd failover {word} --force`" in str(text)
 
 
 def test_restart_keeps_time_and_reason_of_failover() -> None:

@@ -21,7 +21,7 @@ from checkpointd.util.problem import Problem
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SECOND = 1_000_000_000
 RESTART = 3 * SECOND
-POLICY = FailoverPolicy(RESTART, fence_timeout_ns=SECOND)
+POLICY = FailoverPolicy(RESTART, late_fence_ns=SECOND)
 JOBS = (ev.Commit, ev.ProbePeer, ev.FencePeer, ev.RequireOverride, ev.StoreTerm, ev.StartGuest, ev.ResumeFailover)
 DIVERGED = Problem("split-brain", "diverged")
 ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeFailover)
@@ -333,7 +333,7 @@ class Model(RuleBasedStateMachine):
                 self.record = self.failover_record(FailoverPhase.FEEDING) if good else None
                 process.fencing = False
                 if not good and isinstance(job, ev.FencePeer):  # otherwise nothing was stopped
-                    process.strikes_until = self.now + POLICY.fence_timeout_ns
+                    process.strikes_until = self.now + POLICY.late_fence_ns
                 process.fenced = process.owed = good and not process.invalidated
                 self.feed(ev.FenceDone(attempt, FenceResult(good, "so"), self.now))
             case ev.StoreTerm(term, owner, next_epoch) if good:
