@@ -19,6 +19,7 @@ from checkpointd.ha.store import has_primary
 from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, OwnershipError, UsageError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,6 +30,10 @@ POLL: Final = 0.02  # s between two queries; a switchover of a small guest takes
 # s; how long the command waits for the secondary to start the guest and for the old domain to be destroyed. Without a
 # warm domain, the toolstack reads all of the guest's memory.
 COMPLETION_TIMEOUT: Final = 300.0
+# A guest that the secondary has returned continues in a later term, with a new engine that has no result to report.
+_ENGINE_REPLACED: Final = Problem(
+    "handover-declined", "The handover was declined or overridden.", "`checkpointd history` shows why."
+)
 
 
 def hand_over(primary: DaemonEntry) -> None:
@@ -44,9 +49,9 @@ def hand_over(primary: DaemonEntry) -> None:
 def _status(primary: DaemonEntry) -> PrimaryStatus:
     """Query a primary during a switchover. Raises as hand_over() does."""
     status = codec.decode(PrimaryStatus, send_command(primary, "status"), lenient=True)
-    if status.switchover_problem and not status.switching:
-        raise OwnershipError(str(status.switchover_problem))
-    return status
+    if status.switching or (status.state == PrimaryState.STOPPED and not status.switchover_problem):
+        return status
+    raise OwnershipError(str(status.switchover_problem or problems.switchover_failed(_ENGINE_REPLACED)))
 
 
 def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None) -> str:

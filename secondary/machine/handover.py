@@ -1,6 +1,6 @@
 """The reply to a HANDOVER in a pair. Pure.
 
-The primary destroys its copy on RUNNING, and resumes it on DECLINED. So each needs proof, and any doubt is PENDING. The
+The primary destroys its copy on RUNNING, and resumes it on DECLINED. So each needs proof, and all else is PENDING. The
 reply depends only on stored or current state, so a restarted secondary returns no wrong one.
 """
 

@@ -337,21 +337,16 @@ class ReplicaWorker:
         here.
         """
 
-        def undone(record: Ownership) -> Ownership:
-            failover = record.failover
-            if (
-                record.never_ran
-                and failover
-                and failover.handover
-                and (failover.term, failover.epoch) == (term + 1, epoch)
-            ):
-                self._restorer.purge(self._uuid)  # first: without the record, its domain would count as the guest
-                return record.relinquished()
-            return record  # the term may not have been stored
+        def is_undoable(record: Ownership) -> bool:
+            failover = record.failover if record.never_ran else None
+            return failover is not None and failover.handover and (failover.term, failover.epoch) == (term + 1, epoch)
 
+        records = self._failover_log.records
         try:
             failpoints.point("secondary.before-relinquish")
-            record = self._failover_log.records.update(self._uuid, undone)
+            if is_undoable(records.load(self._uuid)):  # otherwise the guest may have run, or the term was not stored
+                self._restorer.purge(self._uuid)  # first: without the record, its domain would count as the guest
+            record = records.update(self._uuid, lambda old: old.relinquished() if is_undoable(old) else old)
             failpoints.point("secondary.after-relinquish")
         except (CheckpointdError, OSError) as error:
             log.error("%s: Cannot return the guest to its primary, so its start is retried here. %s", self._uuid, error)

@@ -12,6 +12,7 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.host import bind
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
@@ -104,6 +105,20 @@ def test_pause_persists_across_engines(backend: EmbeddedRig) -> None:
     assert table.suspend() == 0
     assert GuestContext.parse(table.context()).step == view.step
     assert table.resume() == 0
+    toolstack.unpause(info)
+    wait_step(info, view.step + 1)
+
+
+@pytest.mark.embedded_only("a Xen guest has no socket on its host")
+def test_isolated_guest_frees_its_address_and_cannot_be_unpaused_while_that_is_taken(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:100@100")
+    domain, _ = backend.attach(info)
+    domain.isolate()
+    domain.close()
+    with bind(str(info.config["address"])), pytest.raises(HypervisorError, match="Cannot bind"):
+        toolstack.unpause(info)
+    view = toolstack.query(info)
+    assert view.paused
     toolstack.unpause(info)
     wait_step(info, view.step + 1)
 

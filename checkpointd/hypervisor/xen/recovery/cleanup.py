@@ -182,6 +182,9 @@ class XenDomainOps:
         return True
 
     def pause(self, domid: int) -> None:
+        info = self._xen.ffi.new("struct xen_dominfo *")
+        if self._xen.lib.xen_domain_state(self._libs, domid, info) == 0 and info.flags & self._xen.lib.XEN_STATE_PAUSED:
+            return  # Xen counts pauses, and the next engine undoes only one if a handover is declined
         rc = self._xen.lib.xen_pause(self._libs, domid)
         self._xen.check(rc, f"Cannot pause domain {domid}")
 

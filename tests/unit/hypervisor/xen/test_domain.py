@@ -364,6 +364,14 @@ def test_close_undoes_all_changes(dom0: Dom0, attached: Attached) -> None:
     assert not dom0.guest.server
 
 
+def test_isolated_guest_stays_paused_after_close(dom0: Dom0, attached: Attached) -> None:
+    assert attached.suspend() == 0
+    attached.domain.isolate()
+    assert attached.domain.ended() is None
+    assert detached_cleanly(attached)
+    assert dom0.guest.flags == xen.lib.XEN_STATE_PAUSED, "it is resumed from the suspend, so an unpause lets it run"
+
+
 def test_final_message_is_handed_to_supervisor(attached: Attached) -> None:
     attached.domain.supervisor.hand_over(End(EndReason.MOVED))
     assert detached_cleanly(attached)

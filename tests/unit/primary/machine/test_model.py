@@ -108,6 +108,9 @@ class Driver(RuleBasedStateMachine):
             1,
             self.now,
         )
+        self.stopped = False  # the guest is suspended or paused for a switchover
+        self.handed_over = False  # HANDOVER was sent, and the secondary has not declined it
+        self.ready_asked = False
         self.exit_checks = 0
         self.fencing = False  # the fence command is running
         self.invalidate_sent = False
@@ -174,13 +177,29 @@ class Driver(RuleBasedStateMachine):
         self.records_lost |= len(self.record) > RECORDED
 
     def perform(self, step: e.Instruction) -> e.PrimaryEvent | None:
+        assert not self.handed_over or isinstance(step, e.SendHandover | e.Exit), "the secondary may run the guest"
+        assert not (self.stopped and isinstance(step, e.Checkpoint | e.Precopy)), "captured after the last epoch"
         match step:
+            case e.SendSwitchoverRequest():
+                self.ready_asked = True
+            case e.ResumeGuest() | e.UnpauseGuest():
+                self.stopped = False
+            case e.StoreHandover(epoch):
+                assert self.stopped
+                assert self.secondary.committed == self.guest, "the last epoch is not the guest's state"
+                assert self.released == self.closed, "output of the last epoch is left behind"
+                return e.HandoverStored(epoch) if self.version % 4 else e.HandoverNotStored(problems.STALLED)
+            case e.SendHandover():
+                assert self.stopped
+                self.handed_over = True
             case e.Precopy(arena, epoch, part):
                 return self.stage(arena, part, epoch, final=False, close=False)
             case e.CaptureDisks():
                 return self.stage_disks(step)
             case e.Checkpoint(arena, epoch, part, close):
-                return self.stage(arena, part, epoch, final=True, close=close)
+                result = self.stage(arena, part, epoch, final=True, close=close)
+                self.stopped = step.keep_suspended and isinstance(result, e.Staged)
+                return result
             case e.SendPart(arena, epoch, part, final):
                 staged = self.arenas[arena]
                 assert staged is not None
@@ -259,6 +278,8 @@ class Driver(RuleBasedStateMachine):
 
     @rule(page=st.integers(0, PAGES - 1))
     def guest_writes(self, page: int) -> None:
+        if self.stopped:
+            return
         self.version += 1
         self.guest[page] = self.version
         self.log.add(page)
@@ -268,7 +289,7 @@ class Driver(RuleBasedStateMachine):
     def scrub_finds_a_difference(self, again: bool) -> None:
         self.feed(e.DisksDiffer(problems.disks_differ(1, "xvda", 0, again), again))
 
-    @precondition(lambda self: self.has_disks)
+    @precondition(lambda self: self.has_disks and not self.stopped)
     @rule(blocks=st.sets(st.integers(0, BLOCKS - 1), min_size=1), full=st.booleans())
     def guest_saves(self, blocks: set[int], full: bool) -> None:
         self.version += 1
@@ -468,7 +489,33 @@ class Driver(RuleBasedStateMachine):
     def operator_stops(self) -> None:
         self.feed(e.StopRequested())
 
+    @rule(promptly=st.booleans())
+    def operator_switches_over(self, promptly: bool) -> None:
+        self.feed(e.SwitchoverRequested())
+        if promptly and self.ready_asked and self.secondary_alive:
+            self.secondary_reports_readiness(ready=True)
+
+    @precondition(lambda self: self.ready_asked and self.secondary_alive)
+    @rule(ready=st.booleans())
+    def secondary_reports_readiness(self, ready: bool) -> None:
+        self.ready_asked = False
+        self.feed(e.SwitchoverAnswered(None if ready else problems.STALLED))
+
+    @precondition(lambda self: self.handed_over and self.secondary_alive and not self.finished)
+    @rule(starts=st.booleans())
+    def secondary_answers_handover(self, starts: bool) -> None:
+        if starts and self.secondary.committed is not None:
+            self.feed(e.HandoverCompleted())
+            return
+        self.secondary, self.handed_over = SecondaryModel(), False
+        self.feed(e.HandoverDeclined(None))
+        self.feed(e.HelloAcked(same_process=True, has_image=False, has_replica=False))
+
     # ---------------------------------------------------------------- invariants
+
+    @invariant()
+    def guest_is_stopped_only_for_a_switchover_in_progress(self) -> None:
+        assert self.stopped == (self.machine.guest_stopped or self.handed_over)
 
     @invariant()
     def no_dirty_page_is_lost(self) -> None:

@@ -14,17 +14,27 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState, handover
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import HandoverOutcome
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SECOND = 1_000_000_000
 RESTART = 3 * SECOND
 POLICY = FailoverPolicy(RESTART, late_fence_ns=SECOND)
-JOBS = (ev.Commit, ev.ProbePeer, ev.FencePeer, ev.RequireOverride, ev.StoreTerm, ev.StartGuest, ev.ResumeFailover)
+JOBS = (
+    ev.Commit,
+    ev.ProbePeer,
+    ev.FencePeer,
+    ev.RequireOverride,
+    ev.StoreTerm,
+    ev.StartGuest,
+    ev.ResumeFailover,
+    ev.Relinquish,
+)
 DIVERGED = Problem("split-brain", "diverged")
-ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeFailover)
+ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeFailover, ev.Relinquish)
 
 
 @dataclass
@@ -55,6 +65,7 @@ class Process:
     lived: int = 0  # when the session's engine was last known to be alive
     kept_up: int = 0  # when the engine of the replica's epoch was last known to be alive
     ran_until: int = 0  # when the guest was last known to run
+    handed_over: set[int] = field(default_factory=set)  # epochs of the HANDOVER messages in a session
     probe: int = 0  # the last probe's attempt
     strikes_until: int = 0  # until then a failed fence may still stop the host
 
@@ -286,6 +297,20 @@ class Model(RuleBasedStateMachine):
         self.stored = self.stored.discarded()
         self.process.fenced = self.process.started = False  # the operator has chosen the other host's copy
 
+    @precondition(lambda self: self.process.session is not None and self.process.engines)
+    @rule(stale=st.sampled_from([False, False, True]), in_session=st.sampled_from([True, True, False]))
+    def primary_hands_over(self, stale: bool, in_session: bool) -> None:
+        process = self.process
+        term, epoch = process.session_term, (min if stale else max)(process.engines)
+        if in_session:
+            process.handed_over.add(epoch)
+        self.feed(ev.HandoverReceived(term, epoch, in_session))
+        reply = handover.from_machine(process.machine, term, epoch)
+        outcome = (reply or handover.from_record(self.stored, term, guest_here=self.runs_here)).outcome
+        if outcome is HandoverOutcome.DECLINED:
+            self.void = max(self.void, epoch)
+        assert outcome is not HandoverOutcome.RUNNING or self.stored.term in self.starts, "the only copy is destroyed"
+
     @rule()
     def all_jobs_done(self) -> None:
         self.finish_all()
@@ -359,6 +384,12 @@ class Model(RuleBasedStateMachine):
                     self.starts.append(self.stored.term)
                 self.runs_here = process.started = True
                 self.feed(ev.GuestStarted(7))
+            case ev.Relinquish():
+                if good:
+                    assert not process.started, "returned a guest that has run"
+                    self.stored, self.record = replace(self.stored, owner=Side.PEER, promoted=False), None
+                    process.fenced = process.owed = False
+                self.feed(ev.RelinquishDone(good, self.now))
             case ev.ResumeFailover():
                 self.feed(ev.StartFailed("the epoch may be incomplete", self.now))
             case ev.StartGuest():
@@ -462,6 +493,11 @@ class Model(RuleBasedStateMachine):
                 assert not process.fenced
                 process.fencing = process.owed = True
             case ev.StoreTerm(term, Side.LOCAL):
+                if step.handover is not None:
+                    assert step.handover == process.replica
+                    assert step.handover in process.handed_over
+                    assert not any((process.acked, process.fencing, process.invalidated))
+                    process.fenced = process.owed = True
                 assert process.fenced
                 assert term > max(self.stored.term, process.session_term), "a term used before"
             case ev.StartGuest(epoch):

@@ -1,0 +1,122 @@
+"""HANDOVER in the state machine of a pair's secondary, and the replies to it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover
+from checkpointd.secondary.machine import events as ev
+from checkpointd.wire.messages import HandoverOutcome
+from tests.support.rigs.secondary_machine import (
+    NOT_FENCED,
+    POLICY,
+    RESTART,
+    UUID,
+    committed,
+    feed,
+    fencing,
+    in_standby,
+    of_kind,
+    state,
+)
+
+HANDOVER = ev.HandoverReceived(term=1, epoch=1, in_session=True)
+
+
+def outcome(secondary: SecondaryMachine, epoch: int = 1) -> HandoverOutcome | None:
+    reply = handover.from_machine(secondary, 1, epoch)
+    return reply.outcome if reply else None
+
+
+def start_failed() -> SecondaryMachine:
+    secondary = in_standby()
+    feed(secondary, HANDOVER, ev.TermStored(2, Side.LOCAL), ev.StartFailed("no memory", 0))
+    assert state(secondary) is SecondaryState.FAILED
+    return secondary
+
+
+def test_handover_promotes_without_a_fence_and_is_running_only_after_the_start() -> None:
+    secondary = in_standby()
+    assert feed(secondary, HANDOVER) == [ev.StoreTerm(2, Side.LOCAL, 2, handover=1)]
+    assert feed(secondary, HANDOVER) == []
+    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
+    assert outcome(secondary) is HandoverOutcome.PENDING
+    feed(secondary, ev.GuestStarted(7))
+    assert outcome(secondary) is HandoverOutcome.RUNNING
+
+
+@pytest.mark.parametrize("audit_fails", [False, True])
+def test_handover_waits_for_the_commit_and_audit_of_its_epoch(audit_fails: bool) -> None:
+    secondary = in_standby(pending=True)
+    assert feed(secondary, replace(HANDOVER, epoch=2), ev.MessageReceived(1)) == []
+    steps = feed(secondary, committed(2, *[7] * audit_fails))
+    assert bool(of_kind(ev.StoreTerm, steps)) != audit_fails
+    assert outcome(secondary, 2) is (None if audit_fails else HandoverOutcome.PENDING)
+
+
+@pytest.mark.parametrize("event", [replace(HANDOVER, epoch=2), replace(HANDOVER, in_session=False)], ids=repr)
+def test_handover_of_another_epoch_or_session_changes_nothing(event: ev.HandoverReceived) -> None:
+    secondary = in_standby()
+    assert feed(secondary, event) == []
+    assert state(secondary) is SecondaryState.STANDBY
+
+
+def test_handover_promotes_a_replica_whose_engine_was_lost_for_long() -> None:
+    secondary = in_standby()
+    feed(secondary, *(ev.EngineLostReceived(1, True, "killed", now) for now in (0, 5 * RESTART)))
+    assert secondary.peer.ahead_ns
+    assert of_kind(ev.StoreTerm, feed(secondary, HANDOVER))
+
+
+def test_handover_during_a_fence_takes_effect_after_the_fence_has_failed() -> None:
+    secondary = fencing()
+    assert feed(secondary, HANDOVER) == []
+    assert outcome(secondary) is HandoverOutcome.PENDING
+    assert of_kind(ev.StoreTerm, feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), HANDOVER))
+
+
+def test_failed_start_is_relinquished_and_not_retried_meanwhile() -> None:
+    secondary = start_failed()
+    assert feed(secondary, HANDOVER) == [ev.Relinquish(1, 1)]
+    assert feed(secondary, ev.Tick(RESTART, 0)) == []
+    assert outcome(secondary) is HandoverOutcome.PENDING
+    assert of_kind(ev.DropReplica, feed(secondary, ev.RelinquishDone(True, 0)))
+    assert outcome(secondary) is None
+
+
+def test_guest_that_may_have_run_is_started_again_and_never_declined() -> None:
+    secondary = start_failed()
+    assert feed(secondary, HANDOVER, ev.RelinquishDone(False, 0), HANDOVER) == []
+    assert outcome(secondary) is HandoverOutcome.PENDING
+    assert feed(secondary, ev.Tick(RESTART, 0)) == [ev.StartGuest(1)]
+
+
+def test_restarted_secondary_with_a_stored_term_is_pending_until_it_has_relinquished() -> None:
+    failover = FailoverRecord(UUID, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "", handover=True)
+    secondary = SecondaryMachine(POLICY, Ownership(UUID, 2, promoted=True, failover=failover), failover)
+    repeated = replace(HANDOVER, in_session=False)
+    assert feed(secondary, ev.Tick(0, 0), repeated) == []
+    assert outcome(secondary) is HandoverOutcome.PENDING
+    assert feed(secondary, ev.StartFailed("the epoch is lost", 0), repeated) == [ev.Relinquish(1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("term", "owner", "guest_here", "expected"),
+    [
+        (1, Side.PEER, False, HandoverOutcome.DECLINED),  # restarted before the term was stored
+        (2, Side.PEER, False, HandoverOutcome.DECLINED),  # relinquished, or discarded by an operator
+        (1, Side.PEER, None, HandoverOutcome.PENDING),  # the hypervisor does not respond
+        (3, Side.LOCAL, False, HandoverOutcome.PENDING),  # `failover --force` has promoted the disks
+        (3, Side.LOCAL, True, HandoverOutcome.RUNNING),  # and the guest was booted
+        (0, Side.LOCAL, False, HandoverOutcome.PENDING),  # the record was lost
+        (0, Side.LOCAL, True, HandoverOutcome.PENDING),
+        (1, None, False, HandoverOutcome.PENDING),  # the record was restored from a backup
+    ],
+)
+def test_reply_from_the_record_needs_proof(
+    term: int, owner: Side | None, guest_here: bool | None, expected: HandoverOutcome
+) -> None:
+    assert handover.from_record(Ownership(UUID, term, owner), 1, guest_here=guest_here).outcome is expected
