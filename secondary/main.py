@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
+from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
@@ -70,14 +71,17 @@ def run_secondary(options: SecondaryOptions) -> int:
             },
         )
         stack.enter_context(stop_on_signal(STOP_MESSAGE)).serving(service.stop)
-        service.on_ready = lambda: systemd.notify(systemd.READY)
         history = stack.enter_context(HistoryWriter(options.state_dir))
+
+        def on_ready() -> None:
+            systemd.notify(systemd.READY)
+            wake_agent(options.run_dir)
 
         def on_state(change: StateChange) -> None:
             history.add(change)
             systemd.notify(systemd.status(f"{change.uuid} {change.state}"))
 
-        service.on_state = on_state
+        service.on_ready, service.on_state = on_ready, on_state
         try:
             service.run()
         finally:

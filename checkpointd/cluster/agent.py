@@ -268,7 +268,8 @@ class Agent(Closing):
         """Add the reconciler's problems to this host's report. If it has changed, wake the hosts that it concerns."""
         guests = dict(observed.guests)
         for uuid, guest in observed.guests.items():
-            problem = guest.problem or self._reconciler.problem(uuid)
+            # Before the first read, the lack of quorum is not a problem.
+            problem = guest.problem or (self._reconciler.problem(uuid) if self._read_began else None)
             self._events.problem(self._cache.state, uuid, problem)
             if problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem)

@@ -137,7 +137,8 @@ class EventLog:
         """Record a term that this host has adopted as the owner, so that each term is in one host's history."""
         name, reason = _guest_name(state, uuid), describe_term(state, before, record)
         log.info("%s: %s", name, reason)
-        self._record(StateChange("agent", name, uuid, before.cause if before else "", record.cause, reason))
+        terms = f"term {before.term}" if before else "unmanaged", f"term {record.term}"
+        self._record(StateChange("agent", name, uuid, *terms, reason, code=record.cause.value))
 
     def host_up(self, host: Host) -> None:
         if host.id in self._down:

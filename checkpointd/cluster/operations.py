@@ -87,7 +87,7 @@ class Operations:
         """Add a running guest to the cluster, or change one that is in it. `overwrite`: the standby's existing volumes.
         `options` returns the guest's new options for its old ones, or raises UsageError.
         """
-        survey = self._begin()
+        survey = self._await_secondaries(standby)
         wanted = survey.host(standby) if standby else None
         if known := survey.find(guest):
             uuid = self._select(survey, guest)
@@ -98,6 +98,19 @@ class Operations:
         should_run = known is None or known.state is not GuestState.STOPPED
         if wait and should_run and (problem := self._await_protection(uuid)):
             raise ProtectionLostError(problem)
+
+    def _await_secondaries(self, standby: str | None) -> Survey:
+        """Return the current state. If the only possible standbys have just joined or booted, first wait for their
+        secondaries, at most PATIENCE.
+        """
+        while True:
+            survey = self._begin()
+            ready = {host.name: survey.reports[host.id].secondary_ready for host in survey.hosts_up if not host.drain}
+            enough = ready.get(standby, True) if standby else sum(ready.values()) >= min(2, len(ready))
+            if enough or self._has_lasted("secondaries", True):
+                return survey
+            self._output.progress("Waiting for the secondaries to start.")
+            time.sleep(POLL)
 
     def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, *, overwrite: bool) -> str:
         owner, info = self._locate(survey, name)

@@ -61,6 +61,10 @@ def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     archive = tmp_path / "report.tar.gz"
     places = [f"--run-dir={run}", f"--state-dir={state}", f"--config={config}", f"--output={archive}"]
     PLANTED["key"] = KeyStore(state / "keys").own().secret.decode()
+    (state / "cluster").mkdir()
+    (state / "cluster" / "membership.json").write_text('{"name": "alpha"}')
+    PLANTED["certificate"] = "MIGHAgEAMBMGByqGSM49"
+    (state / "cluster" / "client.key").write_text(PLANTED["certificate"])
     assert main(["diagnose", *places]) == 0
     assert archive.stat().st_mode & 0o777 == 0o600
     with tarfile.open(archive) as packed:
@@ -78,6 +82,7 @@ def test_archive_contains_every_part(report: dict[str, str]) -> None:
     wanted = {
         "config.txt": 'fence-command = "fence_ipmilan ***"',
         "history.txt": '"state": "active"',
+        "cluster.txt": '"name": "alpha"',
         "failures.txt": "Arrived(data=",
         "records.txt": "2f1e.journal",
         "log.txt": "nbd0: ",

@@ -1,0 +1,301 @@
+"""Agents in threads, with a real etcd and real requests, on simulated hosts.
+
+The poll interval is an hour, so every step has to follow from a wake-up.
+"""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+
+from checkpointd.cluster import actions as a
+from checkpointd.cluster import agent, etcd, problems, store
+from checkpointd.cluster.agent import Agent
+from checkpointd.cluster.metrics import AgentMetrics
+from checkpointd.cluster.peer import digest
+from checkpointd.cluster.reports import DomainState, EngineState, HostReport
+from checkpointd.cluster.rpc import RpcClient
+from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
+from checkpointd.daemon.agent_wake import WakeListener, wake_agent
+from checkpointd.daemon.config import AgentOptions
+from checkpointd.demo.ports import free_port
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.wire.keys import KeyStore
+from tests.support.fakes.local_host import FakeLocalHost
+from tests.support.processes import TIMEOUT, until
+from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, join, store_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from checkpointd.daemon.history import StateChange
+    from checkpointd.demo.etcd import EtcdCluster
+    from checkpointd.util.problem import Problem
+
+
+class RecordingHost(FakeLocalHost):
+    """Records its actions. Those of the guest `hung` wait for `release`."""
+
+    def __init__(self, host: Host, lost: set[str]) -> None:
+        super().__init__(host.id, lost.copy)
+        self.actions: list[a.Action] = []
+        self.hung = ""
+        self.release = threading.Event()
+
+    def execute(self, action: a.Action) -> Problem | None:
+        self.actions.append(action)
+        if action.uuid == self.hung:
+            self.release.wait()
+        return super().execute(action)
+
+
+class Member:
+    """One host. Its reads of etcd fail while `isolated` is set."""
+
+    def __init__(self, server: EtcdCluster, directory: Path, lost: set[str]) -> None:
+        self.options = AgentOptions(state_dir=directory / "state", run_dir=directory / "run", timeout_factor=100)
+        self.keys = KeyStore(self.options.state_dir / "keys")
+        key, port = self.keys.own().public.decode(), free_port()
+        self.host = Host(
+            name=directory.name, key=key, address="127.0.0.1", agent_port=port, control_port=1, bulk_port=1
+        )
+        self.store = store_of(join(server, self.options.state_dir, self.host))
+        self.local = RecordingHost(self.host, lost)
+        self.events: list[StateChange] = []
+        self.isolated = False
+        self.stack = ExitStack()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.store, name)
+
+    def read(self) -> ClusterState:
+        if self.isolated:
+            raise etcd.EtcdError(problems.NO_QUORUM)
+        return self.store.read()
+
+    def start(self) -> None:
+        self.metrics = AgentMetrics()
+        parts: dict[str, Any] = {"store": self, "local": self.local, "metrics": self.metrics}
+        self.agent = self.stack.enter_context(
+            Agent(self.options, self.host, self.store.read(), record=self.events.append, **parts)
+        )
+        self.metrics.follow_cluster(self.agent.summary, dict)
+        wakeups = self.stack.enter_context(WakeListener(self.options.run_dir))
+        self.running = self.stack.enter_context(ThreadPoolExecutor(1)).submit(self.agent.run, wakeups)
+        self.stack.callback(self.running.result)
+        self.stack.callback(self.agent.stop)
+
+    def stop(self) -> None:
+        self.stack.close()
+
+    def call(self, method: str, **arguments: object) -> Any:
+        with RpcClient(self.keys.own()) as client:
+            return client.call(self.host, method, timeout=TIMEOUT, **arguments)
+
+    def protect(self, number: int) -> str:
+        spec = example_guest(number, self.host).spec
+        self.store.add_guest(spec.info.uuid, Guest(spec, ClusterRecord(1, self.host.id, None, Cause.PROTECT)))
+        self.call("wake")
+        return spec.info.uuid
+
+    def wait_protected(self, uuid: str) -> ClusterRecord:
+        def is_protected() -> bool:
+            report = self.agent.status().report
+            engine = report.guests[uuid].engine if report and uuid in report.guests else None
+            return engine is not None and engine.state is EngineState.PROTECTED
+
+        until(is_protected, f"protection on {self.host.name}")
+        return self.store.read().guests[uuid].record
+
+    def has_event(self, state: str) -> bool:
+        return any(state in (event.state, event.code) for event in self.events)
+
+
+class Cluster:
+    def __init__(self, server: EtcdCluster, directory: Path, stack: ExitStack) -> None:
+        self.lost: set[str] = set()
+        self.members = [Member(server, directory / name, self.lost) for name in ("alpha", "beta", "gamma")]
+        for member in self.members:
+            stack.callback(member.store.close)
+            stack.callback(member.local.release.set)
+            stack.callback(member.stop)
+
+    def start(self) -> list[Member]:
+        for member in self.members:
+            member.start()
+        until(lambda: all(len(member.agent.status().peers) == 2 for member in self.members), "all reports")
+        return self.members
+
+    def lose(self, lost: Member) -> None:
+        lost.stop()
+        self.lost.add(lost.host.id)
+        for member in self.members:
+            wake_agent(member.options.run_dir)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with etcd_cluster(tmp_path_factory.mktemp("etcd")) as started:
+        yield started
+
+
+@pytest.fixture
+def cluster(server: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    monkeypatch.setattr(agent, "POLL_INTERVAL", 3600.0)
+    clear(server)
+    with ExitStack() as stack:
+        yield Cluster(server, tmp_path, stack)
+
+
+def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: Cluster) -> None:
+    alpha, beta, gamma = cluster.start()
+    uuid = alpha.protect(1)
+    assert alpha.wait_protected(uuid).standby == beta.host.id
+    cluster.lose(alpha)
+    assert beta.wait_protected(uuid) == ClusterRecord(4, beta.host.id, gamma.host.id, Cause.STANDBY)
+    assert [type(action) for action in beta.local.actions] == [
+        *(a.Adopt, a.Claim, a.Promote, a.StoreIntent, a.Adopt, a.StartEngine)
+    ]
+    assert [event.reason for event in beta.events if event.uuid] == [
+        "Failover from alpha to beta, because alpha was unreachable (term 3).",
+        "gamma is the standby of beta (term 4).",
+    ]
+    until(lambda: beta.has_event("host-down"), "the loss of alpha")
+    text = beta.metrics.text()
+    assert 'checkpointd_cluster_swaps_total{cause="failover",result="won",role="agent"} 1.0' in text
+    assert 'checkpointd_cluster_host_up{host="alpha",role="agent"} 0.0' in text
+
+    cluster.lost.clear()
+    alpha.start()
+    until(lambda: alpha.local.guests[uuid].domain is DomainState.ABSENT, "the end of the stale domain")
+    until(lambda: beta.has_event("host-up"), "the return of alpha")
+
+
+def test_claim_quorum_lost_since_last_read_waits_for_etcd(cluster: Cluster) -> None:
+    alpha, beta, _ = cluster.start()
+    uuid = alpha.protect(1)
+    alpha.wait_protected(uuid)
+    alpha.stop()
+    beta.isolated = True
+    cluster.lose(alpha)
+    until(lambda: cast("HostReport", beta.agent.status().report).guests[uuid].problem, "the problem")
+    assert beta.has_event("quorum-lost")
+    assert [type(action) for action in beta.local.actions] == [a.Adopt]
+    beta.isolated = False
+    beta.wait_protected(uuid)
+    assert beta.has_event("quorum-restored")
+
+
+def test_freeze_record_written_since_last_read_is_not_taken_for_restore(cluster: Cluster) -> None:
+    """`failover --force` writes etcd and then the ownership record, while the agent's copy is still the old one."""
+    alpha, beta, gamma = cluster.members
+    alpha.start()
+    uuid = alpha.protect(1)
+    until(lambda: alpha.has_event("protect"), "the first term")
+    old = alpha.store.read().guests[uuid].record
+    forced = alpha.store.swap(uuid, old, old.next(alpha.host.id, None, Cause.FORCED))
+    alpha.local.guests[uuid] = replace(alpha.local.guests[uuid], stored=StoredRecord(alpha.host.id, forced))
+    wake_agent(alpha.options.run_dir)
+    until(lambda: alpha.agent.summary().guests[0].term == forced.term, "a new read")
+    beta.start()
+    alpha.wait_protected(uuid)
+    assert gamma.store.read().frozen is None
+
+
+def test_freeze_record_missing_from_etcd_is_written_and_recorded(cluster: Cluster) -> None:
+    alpha, beta, _ = cluster.start()
+    uuid = alpha.protect(1)
+    record = alpha.wait_protected(uuid)
+    alpha.store.swap(uuid, record, replace(record, term=1))
+    alpha.call("wake")
+    until(lambda: beta.has_event("frozen"), "the freeze")
+
+
+def test_hung_action_delays_no_other_guest_and_is_not_repeated(cluster: Cluster) -> None:
+    alpha, _, _ = cluster.start()
+    alpha.local.hung = example_guest(1, alpha.host).spec.info.uuid
+    hung = alpha.protect(1)
+    alpha.wait_protected(alpha.protect(2))
+    assert [type(action) for action in alpha.local.actions if action.uuid == hung] == [a.Adopt]
+    assert alpha.agent.status().actions[hung] == "Adopt"
+    alpha.local.release.set()
+    alpha.wait_protected(hung)
+
+
+def test_observation_older_than_completed_action_decides_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alpha, _, _ = cluster.start()
+    alpha.local.hung = example_guest(1, alpha.host).spec.info.uuid
+    uuid = alpha.protect(1)
+    until(lambda: alpha.local.actions, "the first action")
+    observe, returns, began = alpha.local.observe, threading.Semaphore(0), list[HostReport]()
+
+    def slow(state: ClusterState) -> HostReport:
+        report = replace(observe(state), version=str(len(began)))
+        began.append(report)
+        returns.acquire(timeout=TIMEOUT)
+        return report
+
+    monkeypatch.setattr(alpha.local, "observe", slow)
+    wake_agent(alpha.options.run_dir)
+    until(lambda: began, "an observation without the action's effect")
+    alpha.local.release.set()
+    until(lambda: not alpha.agent.status().actions, "the action's completion")
+    returns.release()
+    until(lambda: alpha.call("report")["version"] == "0", "a step with that observation")
+    assert (len(alpha.local.actions), alpha.agent.status().actions) == (1, {})
+    returns.release(1000)
+    alpha.wait_protected(uuid)
+
+
+def test_prepare_standby_hung_peer_that_dies_is_replaced(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    alpha, beta, gamma = cluster.start()
+    asked = threading.Event()
+
+    def hang(*_: object) -> None:
+        asked.set()
+        beta.local.release.wait()
+
+    monkeypatch.setattr(beta.local, "prepare_standby", hang)
+    uuid = alpha.protect(1)
+    until(asked.is_set, "the request")
+    assert beta.call("report")["secondary_ready"]
+    beta.stop()
+    assert alpha.wait_protected(uuid).standby == gamma.host.id
+
+
+def test_report_unchanged_is_not_sent_again(cluster: Cluster) -> None:
+    alpha, _, _ = cluster.start()
+    known = digest(alpha.call("report"))
+    assert alpha.call("report", known=known) is None
+    alpha.wait_protected(alpha.protect(1))
+    assert alpha.call("report", known=known)["guests"]
+
+
+def test_shutdown_drain_ends_after_boot_but_not_after_restart(cluster: Cluster) -> None:
+    alpha = cluster.members[0]
+    for drain in (None, Drain.SHUTDOWN):  # the first start is that of a boot
+        alpha.store.update_host(alpha.host, replace(alpha.host, drain=Drain.SHUTDOWN))
+        alpha.start()
+        until(lambda: alpha.agent.status().quorum, "the first read")
+        alpha.stop()
+        assert alpha.store.read().hosts[alpha.host.id].drain is drain
+
+
+def test_removed_host_exits_and_loses_trust(cluster: Cluster) -> None:
+    alpha, beta, _ = cluster.start()
+    assert beta.keys.own().public in alpha.keys.accepted(print)
+    store.write(alpha.store.client, alpha.store.membership.cluster_id, (), [etcd.delete(store.host_key(beta.host.id))])
+    alpha.call("wake")
+    until(lambda: "beta" not in alpha.agent.status().peers, "the removal")
+    assert beta.keys.own().public not in alpha.keys.accepted(print)
+    if not beta.running.done():
+        beta.call("wake")
+    until(beta.running.done, "the agent's exit")

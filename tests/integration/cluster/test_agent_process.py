@@ -1,0 +1,98 @@
+"""`checkpointd agent` as a process, with real daemons, embedded guests and etcd."""
+
+from __future__ import annotations
+
+import tempfile
+import urllib.request
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.cluster import rpc
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.reports import EngineState
+from checkpointd.cluster.store import read_copy
+from checkpointd.daemon import registry
+from checkpointd.demo.cluster_rig import ClusterHost
+from checkpointd.demo.ports import free_port
+from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
+from checkpointd.util.errors import StateError
+from checkpointd.wire.keys import KeyStore
+from tests.support.processes import TIMEOUT, until
+from tests.support.rigs.etcd import etcd_cluster
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from checkpointd.cluster.reports import GuestReport
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as short:  # for the paths of Unix sockets
+        yield Path(short)
+
+
+def report_of(host: ClusterHost, uuid: str) -> GuestReport | None:
+    membership = Membership.require(host.rig.directory / "state")
+    state = read_copy(membership)
+    assert state is not None
+    with rpc.RpcClient(KeyStore(membership.state_dir / "keys").own()) as client:
+        reports = rpc.fetch_reports(client, [state.hosts[membership.host]], TIMEOUT)
+    return reports[membership.host].guests.get(uuid) if reports else None
+
+
+def is_protected(host: ClusterHost, uuid: str) -> bool:
+    report = report_of(host, uuid)
+    return report is not None and report.engine is not None and report.engine.state is EngineState.PROTECTED
+
+
+def scrape(port: int) -> str:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT) as reply:
+        return str(reply.read().decode())
+
+
+def test_agent_restarts_switchover_and_power_failure_lose_no_write(directory: Path) -> None:
+    with (
+        etcd_cluster(directory / "etcd") as etcd,
+        ClusterHost(directory / "a", "alpha") as alpha,
+        ClusterHost(directory / "b", "beta") as beta,
+    ):
+        for host in (alpha, beta):  # an overloaded machine must not look like a lost host
+            host.rig.environment |= {"CHECKPOINTD_TIMEOUT_FACTOR": "20", "CHECKPOINTD_PEER_TIMEOUT": "5s"}
+        port = free_port()
+        agent = alpha.rig.start("agent", "agent", f"--metrics=127.0.0.1:{port}").ready()
+        assert "checkpointd_cluster_frozen{" not in scrape(port)
+        assert alpha.rig.start("second", "agent", "--no-metrics").wait() == StateError.exit_code
+        for host in (alpha, beta):
+            host.join(",".join(etcd.urls))
+        beta.power_on()
+        until(lambda: 'checkpointd_cluster_host_up{host="beta",role="agent"} 1.0' in scrape(port), "both agents")
+
+        info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "1MiB")
+        alpha.run("protect", "web")
+        assert 'role="primary"' in scrape(port)
+        transport = UdpTransport(str(info.config["address"]))
+        load = KvLoad(transport, seed=1, pause=0.01, timeout=TIMEOUT, disk=True)
+        load.start()
+
+        daemons = registry.running(alpha.rig.run_dir)
+        assert agent.stop() == 0
+        etcd.kill(0)
+        agent = alpha.rig.start("agent", "agent", "--no-metrics").ready()
+        until(lambda: is_protected(alpha, info.uuid), "a report without etcd")
+        agent.kill()
+        assert registry.running(alpha.rig.run_dir) == daemons
+        etcd.restart(0)
+        alpha.power_on()
+
+        until(lambda: is_protected(alpha, info.uuid), "protection")
+        alpha.run("switchover", "web")
+        until(lambda: is_protected(beta, info.uuid), "protection on beta")
+        until(lambda: alpha.rig.status("secondary")["domains"][0]["state"] == "standby", "a replica on alpha")
+        beta.power_off()
+        result = load.stop()  # reads all its keys once more
+        transport.close()
+        assert (result.violations, result.unanswered) == ((), 0)
+        assert "Failover from beta to alpha" in alpha.run("history", "web")
