@@ -15,7 +15,17 @@ from tests.bench import plots
 
 NAMES = (
     *("pause", "idle_epoch", "protected_pause", "device_model", "full_sync", "compression", "send", "commit"),
-    *("latency", "slowdown", "many_guests", "failover", "cluster_outages", "agents", "nbd_server", "network"),
+    *(
+        "latency",
+        "slowdown",
+        "many_guests",
+        "many_hosts",
+        "failover",
+        "cluster_outages",
+        "agents",
+        "nbd_server",
+        "network",
+    ),
 )
 SCENARIOS = {name: import_module(f"tests.bench.{name}") for name in NAMES}
 
