@@ -27,14 +27,12 @@ SEED = 41
 
 
 PLANS = [
-    # the pause
+    # the pause. Until the first frame is sent, the secondary sees the same after any loss of the whole machine
     steady("hv.suspend", MACHINE, SEED),
     steady("hv.harvest", ENGINE, SEED, returns=False),
     steady("hv.context", GUEST, SEED),
-    steady("hv.devices", MACHINE, SEED),
     steady("hv.output_close", ENGINE, SEED),
     # transmission and output release
-    steady("primary.after-pause", MACHINE, SEED),
     steady("send.frame", MACHINE, SEED),
     steady("primary.before-release", DAEMONS, SEED),
     # on the secondary

@@ -588,6 +588,7 @@ TestPunctual = Punctual.TestCase
 TestDepthOne = DepthOne.TestCase
 TestContinueOnLoss = ContinueOnLoss.TestCase
 TestWithDisks = WithDisks.TestCase
+# The variants share their rules. tests/campaign/test_models.py runs many more examples of each.
 for case in (TestDriver, TestPunctual, TestDepthOne, TestContinueOnLoss, TestWithDisks):
-    case.settings = settings(max_examples=150, stateful_step_count=60, deadline=None, derandomize=True)
+    case.settings = settings(max_examples=75, stateful_step_count=60, deadline=None, derandomize=True)
 del case  # or it would be collected as a test, again
