@@ -126,7 +126,9 @@ class ClusterClient(Closing):
         """Raises KeyFileError, or ClusterError if the etcd client is not installed."""
         self.host = membership.host
         self._members = len(membership.endpoints)
-        self.factor = timeout_factor()  # multiplies every timeout
+        self.factor = 1  # multiplies every timeout
+        with suppress(UsageError):  # `status` must work with an invalid configuration file
+            self.factor = timeout_factor()
         self._timeout = TIMEOUT * self.factor
         keys = KeyStore(membership.state_dir / "keys").own()
         self.store = ClusterStore(membership, patience=patience * self.factor, timeout=etcd.TIMEOUT * self.factor)

@@ -341,8 +341,10 @@ class Operations:
     def _await_empty(self, survey: Survey, host: Host) -> None:
         pending = survey.guests_on(host.id)
         owned = {uuid for uuid in pending if survey.state.guests[uuid].record.owner == host.id}
-        failures = []
+        failures, seen = [], set(pending)
         for survey in self._surveys(f"{host.name} is not empty yet"):
+            pending += [uuid for uuid in survey.guests_on(host.id) if uuid not in seen]  # chosen just before the drain
+            seen.update(pending)
             for uuid in list(pending):
                 guest, record = survey.guest(uuid), survey.state.guests[uuid].record
                 left = host.name not in (guest.host, guest.standby) and host.id not in (record.owner, record.standby)

@@ -70,8 +70,8 @@ def stale_state(name: str, term: int) -> Problem:
 def no_standby(refusal: Problem | None) -> Problem:
     """`refusal`: why the last attempt has failed; None: no host could be asked."""
     if refusal is None:
-        return Problem("no-standby", "The guest is unprotected, because no other host is up and undrained.")
-    return Problem("no-standby", f"The guest is unprotected. {refusal.message}", refusal.hint)
+        return Problem("no-standby", "No other host is up and undrained.")
+    return Problem("no-standby", refusal.message, refusal.hint)
 
 
 def standby_refused(host: str, refusal: Problem) -> Problem:

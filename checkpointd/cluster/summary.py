@@ -271,6 +271,8 @@ class _GuestView:
             return self._pending("failing-over", f"Failing over to {self._standby_name}.")
         if owner.problem:
             return GuestState.BLOCKED, owner.problem
+        if self.record.cause is Cause.PROTECT and owner.stored is None:  # the owner does not report the guest yet
+            return GuestState.UNPROTECTED, Problem("awaiting-standby", "Waiting for a standby.")
         if owner.replica and owner.replica.state is ReplicaState.FAILED:
             message = f"{name} could not start the guest from its replica."
             return GuestState.BLOCKED, Problem("promotion-failed", message, "See `checkpointd history`.")
@@ -291,10 +293,10 @@ class _GuestView:
         if current is EngineState.PEER_LOST or (engine is None and owner.output_blocked):
             message = f"Output is blocked: {standby or 'the standby'} does not acknowledge checkpoints."
             return GuestState.BLOCKED, self._obstacle(message) or owner.problem or Problem("standby-lost", message)
+        moved = {Cause.FAILOVER: "Failed over. ", Cause.SWITCHOVER: "Switched over. "}.get(self.record.cause, "")
         if owner.problem and current is not EngineState.SYNCING:
-            return GuestState.UNPROTECTED, owner.problem
+            return GuestState.UNPROTECTED, replace(owner.problem, message=moved + owner.problem.message)
         if standby is None:
-            moved = {Cause.FAILOVER: "Failed over. ", Cause.SWITCHOVER: "Switched over. "}.get(self.record.cause, "")
             message = f"{moved}Waiting for a standby."
             return GuestState.UNPROTECTED, self._obstacle(message) or Problem("awaiting-standby", message)
         if current is EngineState.UNRESPONSIVE or (replica and replica.state is ReplicaState.UNRESPONSIVE):
@@ -307,6 +309,8 @@ class _GuestView:
         if frozen := self._state.frozen_guests.get(self._uuid):
             return GuestState.UNPROTECTED, frozen
         for status in (self._primary, self._secondary):
+            if status and status.not_ready and status.not_ready.code == "readiness-check-pending":
+                return GuestState.SYNCING, Problem("copying", f"Completing the copy to {self._standby_name}.")
             if status and status.not_ready:
                 return GuestState.UNPROTECTED, status.not_ready
         if self._spec.move_to == self.record.standby and self._obstacle("") is None:

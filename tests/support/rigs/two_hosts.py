@@ -23,12 +23,12 @@ class TwoHosts(Closing):
                 (directory / name).mkdir()
             self._a = stack.enter_context(Rig(directory / "a"))
             self._b = stack.enter_context(Rig(directory / "b"))
-            # Both run on one machine, so they share a key pair.
-            self._b.environment["CHECKPOINTD_STATE_DIR"] = self._a.environment["CHECKPOINTD_STATE_DIR"]
             self._a.ports = self._b.ports
             agents = {"a": free_port(), "b": free_port()}
             _agent(self._a, agents["a"])
             _agent(self._b, agents["b"])
+            # The daemons run on one machine, so they share a key pair. A state directory has only one agent.
+            self._b.environment["CHECKPOINTD_STATE_DIR"] = self._a.environment["CHECKPOINTD_STATE_DIR"]
             self._b.secondary().ready()
             self.addresses = {name: f"127.0.0.1:{Rig.udp_port()}" for name in guests}
             engines = []

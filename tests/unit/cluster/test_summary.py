@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
+from checkpointd.admin.daemons import DaemonStatus, HostOverview
 from checkpointd.cli import cluster_status
+from checkpointd.cli.status import MemberStatus
 from checkpointd.cli.tables import WIDTH
 from checkpointd.cluster.reports import (
     DomainState,
@@ -23,6 +25,7 @@ from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Gues
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestState, Health, summarize
 from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, PrimaryStatus, ReplicaStatus
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
@@ -98,11 +101,16 @@ CASES: dict[str, tuple[ClusterSummary, str]] = {
     "handed over": (summary(engine(EngineState.HANDED_OVER)), "switching switching-over"),
     "promoting": (summary(replica(ReplicaState.PROMOTING), record=ALONE), "switching resuming"),
     "promotion has failed": (summary(replica(ReplicaState.FAILED), record=ALONE), "blocked promotion-failed"),
+    "just added": (summary(GuestReport(), record=replace(ALONE, cause=Cause.PROTECT)), "unprotected awaiting-standby"),
     "booting": (summary(GuestReport(), record=ALONE), "switching booting"),
     "boot has failed": (summary(GuestReport(problem=FULL), record=ALONE), "blocked no-space"),
     "paused": (summary(GuestReport(domain=DomainState.PAUSED)), "blocked guest-paused"),
     "shut down": (summary(GuestReport(), desired=Desired.STOPPED), "stopped guest-stopped"),
     "shut down, host off": (summary(None, None, desired=Desired.STOPPED), "stopped guest-stopped"),
+    "first readiness check": (
+        summary(statuses=(ReplicaStatus(uuid=UUID, state="standby", since=0, not_ready=CHECK_PENDING),)),
+        "syncing copying",
+    ),
     "failover would fail": (
         summary(statuses=(ReplicaStatus(uuid=UUID, state="standby", since=0, not_ready=FULL),)),
         "unprotected no-space",
@@ -167,6 +175,17 @@ def test_page_during_first_copy_shows_progress() -> None:
     status = primary(ram_pages=1000, copied_pages=250, disks=PrimaryDiskStatus(bytes=100, out_of_sync_bytes=60))
     cluster = summary(engine(EngineState.SYNCING), statuses=(status,))
     assert cluster_status.page(cluster)[2].endswith("Copying to beta: disks 40%, memory 25%.")
+
+
+@pytest.mark.parametrize("problem", [None, FULL])
+def test_member_with_pair_guest_shows_it_separately_and_counts_it(problem: Problem | None) -> None:
+    mail = replace(primary(domain="mail", not_ready=problem), uuid="other")
+    entry = DaemonStatus("primary", UUID, 1, 1, 4, None, "", domains=(primary(domain="web"),))
+    host = HostOverview(daemons=(entry, replace(entry, id="other", domains=(mail,))))
+    member = MemberStatus.of(summary(), host, ())
+    cluster, _, pair = "\n".join(member.page(0)).partition("Outside the cluster")
+    assert ("web" in cluster, "mail" in cluster, "web" in pair, "mail" in pair) == (True, False, False, True)
+    assert member.protected == (problem is None)
 
 
 def test_heading_with_many_hosts_wraps() -> None:
