@@ -473,7 +473,7 @@ class SecondaryService:
         """Return whether to answer the HELLO of a cluster's engine. It is never refused for its term: an early one is
         repeated until this host has adopted that term, and the sender's agent stops an obsolete one.
         """
-        if admits(record, peer.key.decode(), hello.term) and not (driver and driver.machine.silent):
+        if admits(record, peer.key.decode(), hello.term) and not (driver and driver.machine.muted):
             return True
         log.debug("%s: Ignored a HELLO of term %d from %s.", record.uuid, hello.term, peer.address)
         self._dropped["HELLO"] += 1

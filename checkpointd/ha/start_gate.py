@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.block import volume as volumes
 from checkpointd.block.tracking.change_log import modified_offline
-from checkpointd.daemon import paths
 from checkpointd.ha import arbiter, permits
 from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
@@ -61,7 +60,8 @@ def admit(
 
     `domain`: its identity_of(). `incoming`: see arbiter.Start. `exclusive`: refuse a volume that is in use.
     `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
-    grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; None: the configured one.
+    grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a managed guest
+    is refused.
 
     Raises OwnershipError, VolumeError or StateError, and then no record of this guest has changed.
     """
@@ -119,7 +119,7 @@ def _check_locally(
     # The domain of a failover needs no permit: its record proves that no other host can run the guest.
     if refusal or record.cluster is None or start.incoming:
         return refusal
-    return None if permits.is_permitted(records, run_dir or paths.run_dir(), record) else arbiter.no_permit(record)
+    return None if run_dir and permits.is_permitted(records, run_dir, record) else arbiter.no_permit(record)
 
 
 def wait(

@@ -44,7 +44,7 @@ class Connections:
 
     def _is_open(self, hello: messages.Hello) -> bool:
         """Return False once a claim or a later record of the cluster has ended the session."""
-        return hello.session == self._machine.session.number and not self._machine.silent
+        return hello.session == self._machine.session.number and not self._machine.muted
 
     def on_hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
         """Keep a HELLO until it is answered, and return its event."""
@@ -101,7 +101,7 @@ class Connections:
         """Send REFUSED in reply to this session's HELLO, or to the current engine if no HELLO is pending."""
         pending = self._pending.pop(session, None)
         peer = pending[0] if pending else self.peer
-        if peer is not None and not self._machine.silent:
+        if peer is not None and not self._machine.muted:
             term = max(self._machine.term, self._stored_term)
             self._link.send(peer, messages.Refused(session, term, code, text), session=session, term=term)
 

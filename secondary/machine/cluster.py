@@ -52,7 +52,8 @@ def admits(record: Ownership, key: str, term: int) -> bool:
 class ClusterMachine(SecondaryMachine):
     """Besides invariants 1 and 2 of SecondaryMachine, this enforces:
 
-    - *A claim is silent.* From the start of a claim until a later term as the standby, nothing is sent to a primary.
+    - *A claim ends all replies.* From the start of a claim until a later term as the standby, nothing is sent to a
+    primary.
       Any reply could unblock output that the promotion rolls back: an ack, and every form of "no replica".
     - *A claim is complete.* StoreClaim is issued only when every acked epoch is committed and audited.
     - *Only a stored record promotes.* StartGuest is issued only for a replica of the term that the claim has won.
@@ -63,7 +64,7 @@ class ClusterMachine(SecondaryMachine):
         assert record.cluster is not None, "the guest is managed"
         promoted = record.promoted and not record.is_promotion_cancelled
         super().__init__(policy, replace(record, promoted=promoted), _promotion_of(record))
-        self.silent = not record.cluster.is_standby or record.cluster.has_claim
+        self.muted = not record.cluster.is_standby or record.cluster.has_claim
         self._engine_restart_ns = policy.engine_restart_ns
         self._engine_lost_ns = 0  # when the supervisor first reported the session's engine lost
         self._forced = False  # an operator has overridden the swap of this claim
@@ -80,19 +81,19 @@ class ClusterMachine(SecondaryMachine):
                 self._on_claim_stored()
             case ev.ClaimFailed(term, error, now_ns) if self._is_storing_claim(term):
                 self._on_claim_failed(problems.claim_failed(error), now_ns)
-            case ev.HelloReceived() if self.silent or event.term != self.term or event.guest_here:
+            case ev.HelloReceived() if self.muted or event.term != self.term or event.guest_here:
                 pass  # the engine repeats its HELLO, until its agent replaces it
             case ev.HelloReceived():  # the record names the only host that can have sent it
                 self._on_hello(replace(event, protected_from="", other_machine=False, stored_term=0))
             case ev.BootPermitted(term) if term == self.term and self.state is SecondaryState.SYNCING:
                 self._invalidate(problems.GUEST_RESTARTED)  # frames of the old domain may still be in flight
-            case ev.SessionEvent() if self.silent:
+            case ev.SessionEvent() if self.muted:
                 pass
             case _:
                 super()._dispatch(event)
 
     def _emit(self, *instructions: ev.Instruction) -> None:
-        super()._emit(*(each for each in instructions if not (self.silent and isinstance(each, ev.Reply))))
+        super()._emit(*(each for each in instructions if not (self.muted and isinstance(each, ev.Reply))))
 
     # ------------------------------------------------------------ the stored record
 
@@ -103,7 +104,7 @@ class ClusterMachine(SecondaryMachine):
                 self._drop(problems.PROMOTION_CANCELLED)
             return
         has_won = promotion is not None and self.state in CLAIMS and self.committed is not None and not self.pending
-        self.term, self.silent, self._forced = record.cluster_term, True, False
+        self.term, self.muted, self._forced = record.cluster_term, True, False
         self.next_epoch = max(self.next_epoch, record.next_epoch)
         if not has_won:
             self._drop(problems.term_ended(self.term))
@@ -111,7 +112,7 @@ class ClusterMachine(SecondaryMachine):
             self.failover.enter(FailoverStep.TERM_STORED if has_won else FailoverStep.RESUMED)
             self._enter(SecondaryState.PROMOTING, problems.claim_won(self.term))
             self._promote()
-        self.silent = stored is None or not stored.is_standby or stored.has_claim
+        self.muted = stored is None or not stored.is_standby or stored.has_claim
 
     def _drop(self, reason: Problem) -> None:
         """End the session without a message, and drop the replica and any incomplete claim or promotion."""
@@ -171,8 +172,8 @@ class ClusterMachine(SecondaryMachine):
 
     def _claim(self) -> None:
         """Stop acknowledging for the rest of this term, and store the claim. The replica has an acked epoch."""
-        if not self.silent:
-            self.silent = True
+        if not self.muted:
+            self.muted = True
             self._suspend_epochs()
             self._enter(SecondaryState.CLAIMING, problems.CLAIMING)
             self._fence()
@@ -196,7 +197,7 @@ class ClusterMachine(SecondaryMachine):
             self._emit(ev.StoreOverride(self.term))
 
     def _on_claim_failed(self, problem: Problem, now_ns: int) -> None:
-        """Retry, and stay silent: the record may have been replaced although its write has failed."""
+        """Retry, and stay muted: the record may have been replaced although its write has failed."""
         self.failover.enter(FailoverStep.NONE)
         self.failover.retry_ns = now_ns + RETRY_NS
         if problem != self.reason:
@@ -210,7 +211,7 @@ class ClusterMachine(SecondaryMachine):
     # ------------------------------------------------------------ operators and internal errors
 
     def _on_release(self, reason: Problem) -> None:
-        if self.silent:  # the failover record stays, because a stored claim may still win
+        if self.muted:  # the failover record stays, because a stored claim may still win
             self._drop(reason)
         else:
             super()._on_release(reason)
@@ -221,7 +222,7 @@ class ClusterMachine(SecondaryMachine):
         if self.failed_over or self.state is SecondaryState.CLAIMED or self.failover.step is FailoverStep.FENCING:
             return
         self.failover.enter(FailoverStep.NONE)
-        if self.silent or self.peer.reachable or self.session.replica_epoch is None:
+        if self.muted or self.peer.reachable or self.session.replica_epoch is None:
             self._reject_replica(violation)
         else:  # see SecondaryMachine._on_violation()
             self.session.committed = self.session.replica_epoch

@@ -164,7 +164,7 @@ class MachineState:
         self.peer = PeerState(policy.engine_restart_ns)
         self.failover = FailoverProgress()
         self.exit = ExitProgress()
-        self.silent = False  # in a cluster: no primary may get any message
+        self.muted = False  # in a cluster: no primary may get any message
         self.storing_term = False  # the later term of a HELLO is being stored
         self.deferred: list[SecondaryEvent] = []  # events that wait for the result of a fence or of storing a term
         self.suspect: Problem | None = None  # a violated invariant, because of which the replica may be corrupt

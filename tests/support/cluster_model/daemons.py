@@ -231,7 +231,7 @@ class Secondary(Process):
             self._on_hello(message, resume=step.resume)
             return
         machine = self.machine
-        if machine is None or machine.silent or session != machine.session.number:
+        if machine is None or machine.muted or session != machine.session.number:
             return
         self._contact_ns = self.simulation.now
         self._handle(ev.MessageReceived(session))

@@ -121,6 +121,15 @@ def test_clean_exit_without_final_message_is_done() -> None:
     assert machine.state is SupervisorState.DONE
 
 
+def test_term_ended_stops_final_message_and_reports_but_not_cleanup() -> None:
+    detached, dead = monitoring(), recovering()
+    detached.handle(m.CleanExit(Invalidate("stopped")), 0)
+    assert detached.handle(m.TermEnded(), 1) == dead.handle(m.TermEnded(), 1) == []
+    complete_cleanup(dead, 1)
+    dead.handle(m.RetryTick(), 2)
+    assert detached.state is dead.state is SupervisorState.DONE
+
+
 def test_invalidate_refused_pauses_guest() -> None:
     machine = monitoring()
     machine.handle(m.CleanExit(Invalidate("stopped")), 0)

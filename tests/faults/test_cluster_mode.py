@@ -1,0 +1,272 @@
+"""The daemons and the start gate of a managed guest, as real processes. The test takes the part of both agents."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from checkpointd.daemon.agent_wake import WakeListener
+from checkpointd.daemon.control import send_command
+from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from checkpointd.ha import permits
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, host_id
+from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.util import codec
+from checkpointd.util.errors import DaemonError, OwnershipError
+from checkpointd.wire.keys import KeyStore
+from tests.support.processes import until
+from tests.support.rigs.embedded_hosts import NAME, UUID, Host
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+
+class Member(Host):
+    """A host with its own key, and the actions of its agent."""
+
+    def __init__(self, directory: Path, address: str) -> None:
+        keys = directory.with_suffix(".keys")
+        keys.mkdir(mode=0o700)
+        super().__init__(directory, directory.name, keys, address)
+        self.keys = KeyStore(keys)
+        self.key = self.keys.own().public
+        self.id = host_id(self.key.decode())
+        self.endpoint = PeerAddress("127.0.0.1", self.ports["control"], self.key.decode(), self.ports["bulk"])
+        self.records = self.hypervisor.records(directory / "state")
+
+    @property
+    def record(self) -> Ownership:
+        return self.records.load(UUID)
+
+    def run_secondary(self, timeout: str = "300ms", faults: str = "") -> Daemon:
+        return self.secondary("--namespace", self.namespace, "--peer-timeout", timeout, faults=faults).ready()
+
+    def adopt(self, record: ClusterRecord, peer: Member | None = None) -> None:
+        permits.adopt(self.records, self.run_dir, UUID, self.id, record, peer.endpoint if peer else None)
+
+    def start_engine(self) -> Daemon:
+        selection = "--uuid", UUID, "--namespace", self.namespace
+        return self.start("primary", "primary", *selection, "--no-metrics", "--interval=20ms", "--heartbeat=50ms")
+
+    def command(self, role: str, name: str, **arguments: Any) -> Any:
+        return send_command(self.entries(role)[0], name, **arguments)
+
+    def replica(self) -> dict[str, Any]:
+        return next(iter(self.status("secondary").get("domains", ())), {})
+
+    def await_replica(self, state: str) -> None:
+        until(lambda: self.replica().get("state") == state, f"the state {state} of the replica", PATIENCE)
+
+    def claim(self, term: int) -> None:
+        self.await_replica("peer-lost")
+        self.command("secondary", "claim", guest=UUID, term=term)
+
+    def promote(self, record: ClusterRecord) -> None:
+        self.command("secondary", "promote", guest=UUID, record=codec.encode(record))
+
+    def detach(self, engine: Daemon) -> None:
+        self.command("primary", "detach")
+        assert engine.wait() == 0, engine.tail()
+
+    def is_blocked(self) -> bool:
+        return toolstack.query(self.hypervisor.find(uuid=UUID)).buffering
+
+
+@dataclass
+class Cluster:
+    alpha: Member
+    beta: Member
+    record: ClusterRecord  # as in etcd
+
+    def swap(self, owner: Member, standby: Member | None, cause: Cause) -> ClusterRecord:
+        self.record = self.record.next(owner.id, standby.id if standby else None, cause)
+        return self.record
+
+    def protect(self, owner: Member, standby: Member) -> Daemon:
+        owner.adopt(self.swap(owner, standby, Cause.STANDBY), standby)
+        standby.adopt(self.record, owner)
+        engine = owner.start_engine()
+        engine.state("protected")
+        return engine
+
+
+@pytest.fixture
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Alpha owns the guest, which is not running yet."""
+    directory, address = tmp_path_factory.mktemp("c"), f"127.0.0.1:{Rig.udp_port()}"
+    with Member(directory / "a", address) as alpha, Member(directory / "b", address) as beta:
+        for member in (alpha, beta):
+            member.keys.set_cluster_keys({each.id: each.key for each in (alpha, beta)})
+        record = ClusterRecord(1, alpha.id, None, Cause.PROTECT)
+        alpha.adopt(record)
+        yield Cluster(alpha, beta, record)
+
+
+def test_guest_moves_there_and_back_and_there_without_restart_of_secondaries(cluster: Cluster) -> None:
+    alpha, beta = cluster.alpha, cluster.beta
+    alpha.run_secondary()
+    beta.run_secondary()
+    guest = alpha.boot()
+    engine = cluster.protect(alpha, beta)
+    assert beta.replica()["fence_problem"] is None
+    alpha.write("one")
+
+    with closing(WakeListener(beta.run_dir)) as agent, socket.socket(fileno=socket.dup(agent.fileno())) as wake_ups:
+        engine.kill()
+        guest.kill()
+        beta.claim(2)
+        beta.await_replica("claimed")
+        assert wake_ups.recv(1, socket.MSG_DONTWAIT) == b""
+    assert beta.has("one"), "the disks are synced before the claim is shown"
+    beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+    beta.await_replica("active")
+    assert beta.read() == "one"
+    with pytest.raises(OwnershipError, match="may have run"):
+        beta.command("secondary", "cancel_promotion", guest=UUID)
+
+    for old, new, value in ((beta, alpha, "two"), (alpha, beta, "three")):
+        engine = cluster.protect(old, new)
+        old.write(value)
+        old.command("primary", "switchover")
+        new.await_replica("claimed")
+        assert new.replica()["handover"]
+        new.promote(cluster.swap(new, None, Cause.SWITCHOVER))
+        new.await_replica("active")
+        assert new.read() == value
+        old.adopt(cluster.record, new)
+        old.detach(engine)
+        old.hypervisor.destroy(old.hypervisor.find(uuid=UUID))
+        until(lambda old=old: not old.hypervisor.domains(), "the end of the stale domain")  # type: ignore[misc]  # a default
+
+
+def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_brain(cluster: Cluster) -> None:
+    """The secondary dies right after its claim. Its next process has no replica, and must not report that to the
+    owner.
+    """
+    alpha, beta = cluster.alpha, cluster.beta
+    secondary = beta.run_secondary(faults="secondary.after-claim=kill")
+    alpha.boot()
+    engine = cluster.protect(alpha, beta)
+    alpha.write("one")
+    alpha.detach(engine)
+    beta.claim(2)
+    secondary.wait()
+    beta.run_secondary()
+    assert beta.replica()["state"] == "claimed"
+
+    engine = alpha.start_engine()
+    until(lambda: beta.status("secondary")["dropped"].get("HELLO"), "an ignored HELLO", PATIENCE)
+    until(lambda: alpha.status("primary").get("peer_lost"), "the timeout of the standby", PATIENCE)
+    beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+    beta.await_replica("failed")
+    alpha.adopt(cluster.record, beta)
+    alpha.detach(engine)
+    assert alpha.is_blocked()
+
+    beta.command("secondary", "cancel_promotion", guest=UUID)
+    assert beta.replica()["state"] == "invalidated"
+    assert beta.record.never_ran
+    assert not permits.is_permitted(beta.records, beta.run_dir, beta.record)
+    alpha.adopt(cluster.swap(alpha, None, Cause.RELINQUISH))
+    alpha.hypervisor.unblock_output(alpha.hypervisor.find(uuid=UUID))
+    alpha.write("two")
+    cluster.protect(alpha, beta)
+    until(lambda: beta.has("two"), "the resync of the disk", PATIENCE)
+
+
+def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None:
+    """The old domain still has the guest's address, so the start fails after the volumes were handed over."""
+    alpha, beta = cluster.alpha, cluster.beta
+    beta.patch("from checkpointd.hypervisor.embedded import host; host.BIND_TIMEOUT = 0.0")
+    beta.run_secondary()
+    alpha.boot()
+    engine = cluster.protect(alpha, beta)
+    alpha.write("one")
+    alpha.detach(engine)
+    beta.claim(2)
+    beta.await_replica("claimed")
+    beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+
+    def cancelled() -> bool:
+        try:
+            return beta.replica()["state"] == "failed" and not beta.command("secondary", "cancel_promotion", guest=UUID)
+        except OwnershipError:  # the next attempt has begun
+            return False
+
+    until(cancelled, "the cancellation", PATIENCE)
+    alpha.adopt(cluster.swap(alpha, None, Cause.RELINQUISH))
+    alpha.hypervisor.unblock_output(alpha.hypervisor.find(uuid=UUID))
+    alpha.write("two")
+    cluster.protect(alpha, beta)
+    until(lambda: beta.has("two"), "the resync of the disk", PATIENCE)
+
+
+def test_guest_reboots_without_agent_but_not_after_reboot_of_host(cluster: Cluster) -> None:
+    alpha, beta = cluster.alpha, cluster.beta
+    beta.run_secondary("1h")
+    guest = alpha.boot()
+    unprotected = alpha.start_engine()
+    assert unprotected.wait() == OwnershipError.exit_code
+    assert "it has no standby in term 1" in unprotected.log.read_text()
+
+    engine = cluster.protect(alpha, beta)
+    alpha.write("one")
+    since = engine.catch_up()
+    alpha.send_command("reboot")
+    engine.state("stopped", since=since)
+    engine.state("protected", since=since)
+    assert alpha.read() == "one"
+
+    engine.kill()
+    guest.kill()
+    toolstack.erase_volatile(alpha.run_dir)
+    alpha.adopt(cluster.record, beta)  # the same record proves nothing
+    refused = alpha.try_boot()
+    assert refused.wait() == OwnershipError.exit_code
+    assert "may have failed over while this host was down" in refused.log.read_text()
+
+    alpha.adopt(cluster.swap(alpha, None, Cause.BOOT))
+    alpha.boot()
+    assert alpha.read() == "one"
+
+
+def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluster: Cluster) -> None:
+    """Alpha's volume has changed since the guest left it there, which the start gate must not count as damage."""
+    alpha, beta = cluster.alpha, cluster.beta
+    secondary = alpha.run_secondary(faults="secondary.before-promote=kill")
+    beta.run_secondary()
+    guest = alpha.boot()
+    engine = cluster.protect(alpha, beta)
+    alpha.write("one")
+    engine.kill()
+    guest.kill()
+    beta.await_replica("peer-lost")
+    beta.do("failover", NAME, "--force")
+    beta.await_replica("active")
+    assert beta.record.cluster
+    cluster.record = beta.record.cluster.record
+    assert cluster.record == ClusterRecord(4, beta.id, None, Cause.FORCED)
+
+    engine = cluster.protect(beta, alpha)
+    beta.write("two")
+    engine.kill()
+    beta.hypervisor.destroy(beta.hypervisor.find(uuid=UUID))
+    alpha.claim(5)
+    alpha.await_replica("claimed")
+    with pytest.raises(DaemonError):
+        alpha.promote(cluster.swap(alpha, None, Cause.FAILOVER))
+    secondary.wait()
+    alpha.run_secondary()
+    alpha.promote(cluster.record)
+    alpha.await_replica("failed")
+    alpha.command("secondary", "cancel_promotion", guest=UUID)
+    alpha.adopt(cluster.swap(alpha, None, Cause.BOOT))
+    alpha.command("secondary", "drop_replica", guest=UUID, term=cluster.record.term)
+    alpha.boot()
+    assert alpha.read() == "two"

@@ -1,0 +1,217 @@
+"""The ownership record, the permits and the start gate of a cluster's guest."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.ha import arbiter, permits, start_gate
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, PeerAddress, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util import failpoints
+from checkpointd.util.domain_info import GENERATIONS_MAX
+from checkpointd.util.errors import OwnershipError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+FIRST = ClusterRecord(1, "a", None, Cause.PROTECT)
+PAIRED = FIRST.next("a", "b", Cause.STANDBY)
+ALONE = PAIRED.next("a", None, Cause.STANDBY)
+WON = PAIRED.next("b", None, Cause.FAILOVER)
+RETURNED = WON.next("a", None, Cause.RELINQUISH)
+PROBE = VolumeProbe("xvda", "/dev/web", "web")
+BOOT = StartAttempt("")
+
+
+def volume(content: VolumeContent) -> list[VolumeRecord]:
+    return [VolumeRecord(PROBE.path, PROBE.identity, content, PROBE.disk)]
+
+
+def hosts() -> tuple[Ownership, Ownership]:
+    """Return the records of the owner and the standby of PAIRED, while the guest is protected."""
+    a = Ownership(UUID).started("a1", volume(VolumeContent.GUEST), inherit=True).adopted("a", FIRST, None)
+    a = a.adopted("a", PAIRED, PeerAddress("b")).protected_by(PeerAddress("b"), ["xvda"])
+    b = Ownership(UUID).adopted("b", PAIRED, PeerAddress("a"))
+    return a, b.standing_by("a", Lineage(a.generations, a.domain), volume(VolumeContent.REPLICA))
+
+
+def promoted(standby: Ownership) -> Ownership:
+    return standby.claimed(PAIRED.term, 7).adopted("b", WON, None)
+
+
+def overwrite(target: Ownership, source: Ownership) -> str | None:
+    refusal = arbiter.may_overwrite(target, Lineage(source.generations, "new"), [PROBE], created=False)
+    return refusal.code if refusal else None
+
+
+def gate(record: Ownership, start: StartAttempt = BOOT) -> str | None:
+    refusal = arbiter.may_start(record, start, None)
+    return refusal.code if refusal else None
+
+
+# -------------------------------------------------------------------- transitions
+
+
+def test_adopted_same_record_changes_nothing_and_earlier_one_is_refused() -> None:
+    _, b = hosts()
+    claimed = b.claimed(PAIRED.term, 7)
+    assert claimed.adopted("b", PAIRED, None) == claimed
+    for obsolete in (FIRST, replace(PAIRED, standby="c")):
+        with pytest.raises(OwnershipError, match="already in term 2"):
+            claimed.adopted("b", obsolete, None)
+
+
+def test_won_claim_may_overwrite_former_owner_but_not_the_reverse() -> None:
+    a, b = hosts()
+    a, b = a.adopted("a", WON, None), promoted(b)
+    assert (b.term, b.owner, b.never_ran) == (WON.term, Side.LOCAL, True)
+    assert gate(a) == RefusalCode.NOT_OWNER
+    assert (overwrite(a, b), overwrite(b, a)) == (None, RefusalCode.SPLIT_BRAIN)
+
+
+def test_lost_claim_is_cleared_and_volumes_stay_as_basis() -> None:
+    a, b = hosts()
+    a, b = a.adopted("a", ALONE, None), b.claimed(PAIRED.term, 7).adopted("b", ALONE, None)
+    assert b.cluster is not None
+    assert (b.cluster.has_claim, b.failover, b.replicas) == (False, None, {"xvda": PROBE.path})
+    assert (a.secondary, overwrite(b, a)) == (None, None)
+
+
+@pytest.mark.parametrize("saw_failover", [True, False])
+def test_relinquished_failover_leaves_no_generation(saw_failover: bool) -> None:
+    a, standby = hosts()
+    b = promoted(standby).started("incoming", volume(VolumeContent.GUEST), inherit=True)  # as Xen's gate does
+    b = b.promotion_cancelled().adopted("b", RETURNED, None)
+    a = (a.adopted("a", WON, None) if saw_failover else a).adopted("a", RETURNED, None)
+    assert (b.generations, b.volumes) == (standby.generations, standby.volumes)
+    assert (gate(a), a.domain, overwrite(b, a)) == (None, "a1", None)
+
+
+def test_guest_that_may_have_run_is_not_cancelled_and_keeps_its_generation() -> None:
+    a, b = hosts()
+    b = promoted(b)
+    assert b.failover is not None
+    b = replace(b, failover=replace(b.failover, phase=FailoverPhase.FINISHED))
+    with pytest.raises(OwnershipError, match="may have run"):
+        b.promotion_cancelled()
+    assert overwrite(b.adopted("b", RETURNED, None), a.adopted("a", RETURNED, None)) == RefusalCode.SPLIT_BRAIN
+
+
+@pytest.mark.parametrize("cause", list(Cause))
+def test_restored_or_discarded_record_stays_unbootable_in_any_role(cause: Cause) -> None:
+    a, b = hosts()
+    claimed = b.claimed(PAIRED.term, 7)
+    for host, record in (("a", a.restored()), ("b", claimed.restored()), ("b", claimed.discarded())):
+        assert gate(record.adopted(host, ClusterRecord(3, host, None, cause), None))
+        other = record.adopted(host, ClusterRecord(3, "c", None, Cause.FAILOVER), None)
+        assert gate(other.adopted(host, ClusterRecord(4, host, None, cause), None))
+
+
+@pytest.mark.parametrize("cause", list(Cause))
+def test_standby_without_claim_named_as_owner_is_unbootable(cause: Cause) -> None:
+    assert gate(hosts()[1].without_replica().adopted("b", replace(WON, cause=cause), None))
+
+
+def test_removed_record_named_as_owner_is_unbootable() -> None:
+    assert gate(Ownership(UUID).adopted("a", ALONE, None)) == RefusalCode.RESTORED
+
+
+def test_first_record_is_refused_while_secondary_of_pair_may_have_replica() -> None:
+    with pytest.raises(OwnershipError, match="may have a replica"):
+        Ownership(UUID).protected_by(PeerAddress("b"), []).adopted("a", FIRST, None)
+
+
+def test_intent_and_claim_require_role_and_term() -> None:
+    a, b = hosts()
+    for record, term in ((a, 2), (b, 1)):
+        with pytest.raises(OwnershipError, match="not the standby"):
+            record.claimed(term, 7)
+    for record, term in ((b, 3), (a, 4)):
+        with pytest.raises(OwnershipError, match="not the owner"):
+            record.with_intent(term)
+
+
+def test_unmanaged_is_refused_with_claim_and_leaves_other_copies_unbootable() -> None:
+    _, b = hosts()
+    with pytest.raises(OwnershipError, match="stays in the cluster"):
+        b.claimed(PAIRED.term, 7).unmanaged()
+    left = b.without_replica(final=True).adopted("b", ALONE, None).unmanaged()
+    assert (left.cluster, gate(left), left.volumes[0].content) == (None, RefusalCode.NOT_OWNER, VolumeContent.REPLICA)
+
+
+def test_host_absent_for_more_terms_than_generations_may_be_overwritten() -> None:
+    a, b = hosts()
+    record = PAIRED
+    for _ in range(GENERATIONS_MAX + 1):
+        record = record.next("a", None, Cause.BOOT)
+        a = a.adopted("a", record, None)
+    assert overwrite(b, a) is None
+    assert overwrite(b, a.standalone(record.term + 2, inherit=False)) == RefusalCode.SPLIT_BRAIN
+
+
+# -------------------------------------------------------------------- the start gate
+
+
+def test_standby_objects_only_to_claim_replica_or_later_term() -> None:
+    _, b = hosts()
+
+    def objection(record: Ownership, term: int, *, replica: bool = False) -> str | None:
+        problem = arbiter.objection(record, Lineage(()), running=True, replica=replica, term=term)
+        return problem.code if problem else None
+
+    assert objection(b, 2) is None
+    assert objection(b, 2, replica=True) == objection(b.claimed(2, 7), 2) == RefusalCode.REPLICA
+    assert objection(b.claimed(2, 7), 3, replica=True) is None
+    assert objection(promoted(b), 2) == RefusalCode.LATER_TERM
+
+
+def test_incoming_domain_passes_only_in_uncancelled_failover() -> None:
+    a, b = hosts()
+    incoming = StartAttempt("new", incoming=True)
+    assert gate(promoted(b), incoming) is None
+    assert gate(promoted(b)) == RefusalCode.REPLICA
+    assert all(gate(each, incoming) for each in (a, b, b.claimed(2, 7), promoted(b).promotion_cancelled()))
+
+
+def test_cancelled_failover_cannot_be_finished(tmp_path: Path) -> None:
+    records = OwnershipStore(tmp_path)
+    records.update(UUID, lambda _: promoted(hosts()[1]).promotion_cancelled())
+    FailoverLog(records).advance(UUID, FailoverPhase.FEEDING)
+    with pytest.raises(OwnershipError, match="cancelled"):
+        FailoverLog(records).advance(UUID, FailoverPhase.FINISHED)
+    assert records.load(UUID).never_ran
+
+
+def test_diskless_guest_needs_permit_from_new_term_in_this_boot(tmp_path: Path) -> None:
+    records, run_dir = OwnershipStore(tmp_path), tmp_path / "run"
+
+    def boot() -> None:
+        start_gate.admit(records, UUID, "web", "new", {}, run_dir=run_dir)
+
+    records.update(UUID, lambda _: Ownership(UUID, term=9))  # of a pair
+    permits.adopt(records, run_dir, UUID, "a", FIRST, None)
+    boot()
+    shutil.rmtree(run_dir)
+    permits.adopt(records, run_dir, UUID, "a", FIRST, None)
+    second = FIRST.next("a", None, Cause.BOOT)
+    failpoints.arm("ownership.permit-changed=fail")
+    try:
+        with pytest.raises(failpoints.InjectedFault):
+            permits.adopt(records, run_dir, UUID, "a", second, None)
+    finally:
+        failpoints.arm("")
+    with pytest.raises(OwnershipError, match="while this host was down"):
+        boot()
+    permits.adopt(records, run_dir, UUID, "a", second, None)
+    boot()
+    assert not permits.is_permitted(records, run_dir, permits.adopt(records, run_dir, UUID, "a", WON, None))
+    with pytest.raises(OwnershipError, match="Another host of the cluster"):
+        boot()

@@ -1,0 +1,236 @@
+"""The secondary's state machine for a cluster's guest: single schedules, and random ones against its invariants."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, host_id
+from checkpointd.ha.ownership import Ownership
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.secondary.machine import ClusterMachine, SecondaryState, invariants
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.cluster import admits
+from checkpointd.util.problem import Problem
+from tests.support.rigs.secondary_machine import (
+    POLICY,
+    RESTART,
+    SECOND,
+    UUID,
+    committed,
+    feed,
+    final,
+    hello,
+    of_kind,
+    state,
+    timeout,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+OWNER = host_id("key")
+PAIRED = ClusterRecord(1, OWNER, "b", Cause.STANDBY)
+STANDBY = Ownership(UUID).adopted("b", PAIRED, None)
+CLAIMED = STANDBY.claimed(1, 1)
+WON = CLAIMED.adopted("b", PAIRED.next("b", None, Cause.FAILOVER), None)
+
+
+def requests(session: int = 1, term: int = 1) -> list[ev.SecondaryEvent]:
+    """Return one of each event that can cause a reply."""
+    return [
+        hello(session, term),
+        hello(session + 1, term, resume=True),
+        hello(session + 1, term, storage_stall="it hangs"),
+        ev.MessageReceived(session),
+        ev.QueryReceived(session),
+        ev.InvalidateReceived(session, "stop"),
+        ev.EndReceived(session, EndReason.POWEROFF),
+        ev.EngineLostReceived(session, True, "", 0),
+        ev.DisksUnusable(session, "gone", temporary=True),
+        ev.DisksFlushed(session, None),
+        ev.OutOfSpace(session, "full"),
+        ev.ExitRequested(0, may_request=True),
+    ]
+
+
+def lost(*, pending: bool = False) -> ClusterMachine:
+    machine = ClusterMachine(POLICY, STANDBY)
+    feed(machine, hello(), final(1), committed(1), *[final(2)] * pending)
+    assert machine.handle(timeout()) == []
+    assert state(machine) is SecondaryState.PEER_LOST
+    return machine
+
+
+def after(*events: ev.SecondaryEvent) -> ClusterMachine:
+    machine = lost()
+    feed(machine, ev.ClaimRequested(1), *events)
+    return machine
+
+
+def test_admits_only_owner_in_adopted_term_without_claim() -> None:
+    assert admits(STANDBY, "key", 1)
+    assert not any([admits(STANDBY, "other", 1), admits(STANDBY, "key", 2), admits(CLAIMED, "key", 1)])
+    assert not admits(Ownership(UUID), "key", 1)
+
+
+def test_primary_returning_before_claim_continues_its_session() -> None:
+    machine = lost()
+    feed(machine, ev.MessageReceived(1), ev.ClaimRequested(1))
+    assert state(machine) is SecondaryState.STANDBY
+    assert of_kind(ev.SendAck, feed(machine, final(2)))
+
+
+def test_claim_waits_for_acked_epoch_and_promotes_it() -> None:
+    machine = lost(pending=True)
+    assert feed(machine, ev.ClaimRequested(1)) == []
+    assert feed(machine, committed(2)) == [ev.StoreClaim(1, 2, 3)]
+    assert feed(machine, ev.ClaimStored(1), timeout(3600 * SECOND)) == []
+    assert not machine.may_exit(timed_out=True)
+    assert feed(machine, ev.RecordLoaded(WON)) == [ev.StartGuest(2)]
+
+
+def test_failed_audit_during_claim_stores_no_claim() -> None:
+    machine = lost(pending=True)
+    out = feed(machine, ev.ClaimRequested(1), committed(2, 0x10))
+    assert [type(step) for step in out] == [ev.DropReplica, ev.Alarm]
+
+
+def test_failed_claim_is_retried() -> None:
+    machine = after(ev.ClaimFailed(1, "disk full", 0))
+    assert feed(machine, timeout(SECOND)) == [ev.StoreClaim(1, 1, 2)]
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        after,
+        lambda: after(ev.ClaimFailed(1, "disk full", 0)),
+        lambda: after(ev.ClaimStored(1)),
+        lambda: after(ev.ClaimStored(1), ev.ReleaseRequested("discard")),
+        lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.GuestStarted(4)),
+        lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.RecordLoaded(WON.promotion_cancelled())),
+        lambda: after(ev.RecordLoaded(WON.adopted("b", ClusterRecord(5, "c", "b", Cause.STANDBY), None))),
+        lambda: ClusterMachine(POLICY, CLAIMED),
+        lambda: ClusterMachine(POLICY, WON.promotion_cancelled()),
+    ],
+)
+def test_owner_of_claimed_term_never_gets_reply(build: Callable[[], ClusterMachine]) -> None:
+    for event in (*requests(), final(9)):
+        assert not [step for step in build().handle(event) if isinstance(step, ev.Reply)], event
+
+
+def test_lost_engine_becomes_claimable_only_after_restart_timeout() -> None:
+    machine = lost()
+    feed(machine, ev.EngineLostReceived(1, True, "", 0), ev.Tick(RESTART - 1, 0), ev.ClaimRequested(1))
+    assert state(machine) is SecondaryState.ENGINE_LOST
+    feed(machine, ev.Tick(RESTART, 0), ev.EngineLostReceived(1, True, "", RESTART))
+    assert state(machine) is SecondaryState.PEER_LOST
+
+
+def test_epoch_of_old_domain_after_permitted_boot_is_not_acked() -> None:
+    machine = ClusterMachine(POLICY, STANDBY)
+    assert not of_kind(ev.SendAck, feed(machine, hello(), timeout(), ev.BootPermitted(1), final(1)))
+
+
+def test_restart_with_won_claim_resumes_but_not_after_cancellation() -> None:
+    assert ev.ResumeFailover() in ClusterMachine(POLICY, WON).handle(ev.Tick(0, 0))
+    assert ClusterMachine(POLICY, WON.promotion_cancelled()).handle(ev.Tick(0, 0)) == []
+
+
+class Model:
+    """The secondary's host in a cluster whose other hosts, agent and jobs act in any order."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = random.Random(seed)
+        self.record = STANDBY
+        self.machine = ClusterMachine(POLICY, STANDBY)
+        self.now = self.epoch = self.starts = 0
+        self.acked = (0, 0)  # term and epoch of the last ack
+        self.claimed: set[int] = set()  # terms for which StoreClaim was issued
+        self.jobs: list[ev.Instruction] = []
+
+    def handle(self, event: ev.SecondaryEvent) -> None:
+        machine = self.machine
+        for step in machine.handle(event):
+            assert not isinstance(step, ev.ProbePeer | ev.FencePeer | ev.RequireOverride | ev.StoreTerm)
+            assert not (isinstance(step, ev.Reply) and machine.term in self.claimed), step
+            match step:
+                case ev.SendAck(epoch):
+                    self.acked = (machine.term, epoch)
+                case ev.StoreClaim(term, epoch):
+                    assert (term, epoch) == self.acked
+                    self.claimed.add(term)
+                case ev.StartGuest(epoch):
+                    assert self.acked == (machine.term - 1, epoch)
+                    assert machine.term - 1 in self.claimed
+                    self.starts += 1
+            if isinstance(step, ev.Commit | ev.StoreClaim | ev.StartGuest | ev.ResumeFailover):
+                self.jobs.append(step)
+        assert invariants.violation(machine) is None
+
+    def finish_job(self) -> None:
+        fails, stored = self.random.random() < 0.1, self.record.cluster
+        assert stored is not None
+        match self.jobs.pop(0) if self.jobs else None:
+            case ev.Commit(epoch):
+                self.handle(committed(epoch, *[1] * fails))
+            case ev.StoreClaim(term, epoch) if not fails and stored.record.term == term:
+                self.record = self.record.claimed(term, epoch)
+                self.handle(ev.ClaimStored(term))
+            case ev.StoreClaim(term):
+                self.handle(ev.ClaimFailed(term, "no", self.now))
+            case ev.StartGuest() | ev.ResumeFailover():
+                self.handle(ev.StartFailed("no", self.now) if self.random.random() < 0.5 else ev.GuestStarted(4))
+
+    def run_agent(self) -> None:
+        stored, draw = self.record.cluster, self.random.random()
+        assert stored is not None
+        if stored.has_claim and draw < 0.8:
+            self.record = self.record.adopted("b", stored.record.next("b", None, Cause.FAILOVER), None)
+        elif self.record.never_ran and draw < 0.5:
+            self.record = self.record.promotion_cancelled()
+        elif not stored.is_standby or draw > 0.9:
+            self.record = self.record.adopted("b", stored.record.next(OWNER, "b", Cause.STANDBY), None)
+        self.handle(ev.RecordLoaded(self.record))
+        self.handle(ev.ClaimRequested(self.record.term))
+
+    def step(self) -> None:
+        machine, choose = self.machine, self.random.choice
+        session = machine.session.number or 1
+        self.now += SECOND
+        self.epoch += 1
+        match self.random.randrange(20):
+            case 0 | 1:
+                self.handle(choose(requests(session, machine.term - self.random.randrange(2))))
+            case 2 | 3:
+                self.handle(hello(self.epoch, machine.term, first_epoch=self.epoch))
+            case 4 | 5 | 6:
+                self.handle(final(self.epoch, session))
+            case 7 | 8 | 9:
+                self.handle(ev.Tick(self.now, choose([0, SECOND, SECOND])))
+            case 10 | 11 | 12:
+                self.run_agent()
+            case 13:
+                self.handle(ev.HandoverReceived(machine.term, self.acked[1], not machine.muted))
+            case 14 if self.random.random() < 0.2:  # the process restarts; a claim that it had not stored is void
+                self.machine, self.jobs = ClusterMachine(POLICY, self.record), []
+                if self.record.failover is None:
+                    self.claimed.discard(self.record.term)
+            case 14:
+                damage = ev.ReplicaDamaged(Problem("damaged", "It is damaged."))
+                self.handle(choose([damage, ev.ReleaseRequested("discard"), ev.BootPermitted(machine.term)]))
+            case _:
+                self.finish_job()
+
+
+def test_model_claim_ends_replies_and_only_last_acked_epoch_starts() -> None:
+    starts = 0
+    for seed in range(60):
+        model = Model(seed)
+        for _ in range(300):
+            model.step()
+        starts += model.starts
+    assert starts > 60, "the schedules reach promotions"
