@@ -99,7 +99,7 @@ def parse_endpoints(text: str) -> tuple[str, ...]:
             raise UsageError(f"{given!r} is not the URL of an etcd member. Use the form https://HOST:{CLIENT_PORT}.")
         if url.scheme == "http" and not is_loopback(host):
             raise UsageError(
-                f"{given} is not encrypted, and whoever can write to etcd controls every host. Use https:// with "
+                f"{given} is not encrypted, and write access to etcd controls every host. Use https:// with "
                 "client certificates (`checkpointd cluster certificates`). http:// is allowed only on loopback."
             )
         urls.append(f"{url.scheme}://{f'[{host}]' if ':' in host else host}:{port}")
@@ -285,7 +285,7 @@ class _Member:
         if any(text in message for text in ("no leader", "leader changed", "timed out", "deadline exceeded")):
             return _MemberError(NO_QUORUM, message)
         if self._tls and "connection" in message:
-            # The gateway is a client of its own member, and presents the member's certificate.
+            # The gateway connects to its member as a client, and presents the member's certificate.
             return _MemberError(REFUSED, f"{message} (the member's certificate must also allow clientAuth)")
         return _MemberError(REFUSED, message)
 

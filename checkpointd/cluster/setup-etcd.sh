@@ -1,4 +1,4 @@
-#!/bin/sh
+# shellcheck shell=sh
 # Configures and starts this machine's etcd member, from the bundle in which this script is. It needs Debian's
 # etcd-server and etcd-client, and does not need checkpointd.
 #

@@ -316,7 +316,7 @@ class ClusterStore(Closing):
         )
 
     def _pin(self, cluster_id: str) -> None:
-        log.warning("etcd was recovered. Its cluster ID is now %s.", cluster_id)
+        log.info("etcd was recovered. Its cluster ID is now %s.", cluster_id)
         self.membership = replace(self.membership, cluster_id=cluster_id)
         try:
             self.membership.save()
