@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
+from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ def run(args: argparse.Namespace) -> int:
             "Not confirmed. Nothing was discarded. To discard the copy, repeat the command and type the name exactly."
         )
     plan.execute()
+    wake_agent(args.run_dir)  # `cluster recover` uses its report
     if stored := plan.guest.record.cluster:
         then = "Run `checkpointd cluster recover`." if stored.is_owner else "The agents may now overwrite its volumes."
     else:

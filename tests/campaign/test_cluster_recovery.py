@@ -122,6 +122,6 @@ def test_overrides_on_both_hosts_stay_frozen_until_discard(site: Site) -> None:
     beta.power_on()
     assert "split brain" in beta.call("cluster", "recover").stdout
     alpha.run("discard", "web")
-    assert "web: owner beta" in beta.run("cluster", "recover")
+    until(lambda: "web: owner beta" in beta.call("cluster", "recover").stdout, "a report without the discarded copy")
     site.wait_protected_on(beta)
     assert site.client.get("k").value == "kept"
