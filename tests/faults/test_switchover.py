@@ -77,7 +77,9 @@ def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its
         assert target.record.generations == source.record.generations, "the promotion has left no generation"
 
 
-@pytest.mark.parametrize("restart", [False, True], ids=["without a primary", "with a new primary"])
+@pytest.mark.parametrize(
+    "restart", [pytest.param(False, marks=pytest.mark.campaign), True], ids=["without a primary", "with a new primary"]
+)
 def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_force(
     tmp_path: Path, restart: bool
 ) -> None:

@@ -47,6 +47,7 @@ def test_rolling_upgrade_keeps_the_guest_running_and_uses_the_highest_common_ver
         assert client.incr("n").value == "3"
 
 
+@pytest.mark.campaign
 def test_primary_two_versions_ahead_exits_and_names_the_host_to_upgrade(tmp_path: Path) -> None:
     with two_hosts(tmp_path) as (source, target, address, client):
         source.boot(address, DISK)
