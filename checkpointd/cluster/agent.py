@@ -1,6 +1,6 @@
 """The driver of the reconciler: it collects the View, and executes the actions (docs/design/agent.md).
 
-One thread owns all state and never blocks. etcd, this host and each peer are polled by a thread of their own, and each
+One thread owns all state and never blocks. etcd, this host and each peer are polled by a dedicated thread, and each
 action runs in one. They pass their results to the agent's thread as calls in a queue.
 """
 
@@ -268,7 +268,7 @@ class Agent(Closing):
         """Add the reconciler's problems to this host's report. If it has changed, wake the hosts that it concerns."""
         guests = dict(observed.guests)
         for uuid, guest in observed.guests.items():
-            # Before the first read, the lack of quorum is not a problem.
+            # Before the first read, `quorum` is False without any fault.
             problem = guest.problem or (self._reconciler.problem(uuid) if self._read_began else None)
             self._events.problem(self._cache.state, uuid, problem)
             if problem is not guest.problem:
@@ -286,7 +286,7 @@ class Agent(Closing):
                 self._notify(self._concerned(uuid))
 
     def _concerned(self, uuid: str) -> set[HostId | None]:
-        """Return the hosts that have a role in a guest's record, or have not yet given up an earlier one."""
+        """Return the hosts that have a role in a guest's record, or still have an earlier one."""
         guest = self._cache.state.guests.get(uuid)
         hosts = {guest.record.owner, guest.record.standby} if guest else set()
         for host, report in self._reports.items():

@@ -121,7 +121,7 @@ class _Process:
         agent.run(self._wakeups)
 
     def _first_state(self, store: ClusterStore) -> ClusterState | None:
-        """Return the copy of etcd on disk. If it lacks this host's address, wait for etcd. None: the agent is to
+        """Return the copy of etcd on disk. If this host is missing from it, wait for etcd. None: the agent is to
         exit.
         """
         host, logged = store.membership.host, ""

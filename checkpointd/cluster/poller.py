@@ -1,4 +1,4 @@
-"""Repeats a query in a thread of its own, so that a source that hangs delays no other."""
+"""Repeats a query in a dedicated thread, so that a source that hangs delays no other."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ class RpcServer(Closing):
 
     A handler gets the request's arguments as keywords, undecoded, and returns a value for util.codec. Its
     CheckpointdError is passed to the caller. The methods in `fast` must not block, and run in the server's thread. Each
-    other call runs in a thread of its own. `on_fatal` is called if the server cannot continue.
+    other call runs in a separate thread. `on_fatal` is called if the server cannot continue.
     """
 
     def __init__(
