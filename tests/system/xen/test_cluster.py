@@ -6,6 +6,7 @@ emulated processor does not delay their elections.
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
@@ -30,10 +31,10 @@ from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, chec
 
 BOOKINGS = 3  # per teller, after each step
 THIS_MACHINE = "10.0.2.2"  # as the hosts reach its loopback address, through QEMU's user network
-CONFIGURATION = {
+CONFIGURATION: dict[str, Mapping[str, object]] = {
     "primary": RELAXED_TIMEOUTS,
     "secondary": {"peer-timeout": PEER_TIMEOUT, "receive-buffer": EPOCH_MEMORY},
-    "agent": {"timeout-factor": "10"},  # the emulated hosts are about that much slower
+    "agent": {"timeout-factor": 10},  # the emulated hosts are about that much slower
 }
 
 
@@ -80,7 +81,7 @@ def install(host: Machine, package: Path) -> None:
     lines = [
         line
         for table, options in CONFIGURATION.items()
-        for line in (f"[{table}]", *(f'{name} = "{value}"' for name, value in options.items()))
+        for line in (f"[{table}]", *(f"{name} = {json.dumps(value)}" for name, value in options.items()))
     ]
     host.ssh(
         f"dpkg -i /root/{package.name} && printf '%s\\n' {shlex.join(lines)} >/etc/checkpointd.toml"
@@ -90,11 +91,10 @@ def install(host: Machine, package: Path) -> None:
 
 @pytest.fixture
 def etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
-    """Three members with TLS. The directory `tls` has a bundle of certificates for each."""
-    names, tls = ("a", "b", "witness"), tmp_path / "tls"
-    command = Path(sys.executable).with_name("checkpointd")
-    requirements.run(command, "cluster", "certificates", *(f"{name}={THIS_MACHINE}" for name in names), "--out", tls)
-    with EtcdCluster(tmp_path / "etcd", [Member(name, certificates=tls / name) for name in names]) as cluster:
+    """Three members with TLS, which share one address and its certificate. `tls` has a bundle for each host."""
+    tls, machines = tmp_path / "tls", (f"etcd={THIS_MACHINE}", "a=127.0.0.2", "b=127.0.0.3")
+    requirements.run(Path(sys.executable).with_name("checkpointd"), "cluster", "certificates", *machines, "--out", tls)
+    with EtcdCluster(tmp_path / "etcd", [Member(f"etcd{n}", certificates=tls / "etcd") for n in range(3)]) as cluster:
         yield cluster.start()
 
 
@@ -136,7 +136,7 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
             checkpointd(host, f"cluster join --etcd {urls} --address {host.address} --certificates /root/{host.name}")
         running.console.wait_for("database system is ready to accept connections", BOOTED)
         wire.run(*PSQL, f"--command={TABLES}")
-        checkpointd(a, f"protect {name} --interval 500ms --overwrite --timeout {PROTECT_LIMIT:.0f}s")
+        checkpointd(a, f"protect {name} --interval 500ms --standby b --overwrite --timeout {PROTECT_LIMIT:.0f}s")
         tellers = [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
         wait_commits(tellers)
 
