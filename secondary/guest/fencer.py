@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING
@@ -144,8 +145,9 @@ class Fencer:
         """Stop the old guest, so that `epoch` can be promoted in `term`. The failover record is written first. It
         remains after a failure, because the fence may still have stopped the guest.
 
-        An operator's override after `since_ns` replaces the fence. With `override_only`, the fence itself is never run.
-        Once the record is written, nothing is done if the primary has `returned()`.
+        `since_ns`: the primary's last message. Only a later power-off counts, and an operator's later override replaces
+        the fence. With `override_only`, the fence itself is never run. If the primary has `returned()`, the fence is
+        not started, or is killed. A killed one counts as failed, because its request may still take effect.
         """
         failpoints.point("secondary.before-fence")
         result = FenceResult(False, str(self._no_fence))
@@ -162,13 +164,16 @@ class Fencer:
                 # The term could not be stored either, so the old guest would be stopped in vain.
                 return ev.FenceDone(attempt, FenceResult(False, str(error)), self._clock())
             failpoints.point("secondary.fencing")
+            reachable = FenceResult(False, f"{self._address} is reachable again")
             if returned():
-                result = FenceResult(False, f"{self._address} is reachable again")
-                return ev.FenceDone(attempt, result, self._clock(), cancelled=True)
+                return ev.FenceDone(attempt, reachable, self._clock(), cancelled=True)
             if forced:
                 result = FenceResult(True, self._override_proof)
             elif self._fence is not None:
+                self._fence.begin_attempt(time.monotonic_ns() - (self._clock() - since_ns), returned)
                 result = self._fence.fence(self._fence_timeout)
+                if not result.fenced and returned():
+                    result = reachable
         failpoints.point("secondary.after-fence")
         if result.fenced:
             self._failover_log.advance(self._uuid, FailoverPhase.FEEDING, proof=result.detail[:PROOF_KEPT])

@@ -138,7 +138,7 @@ class FailoverProgress:
             self.attempt += 1
 
     def cancel(self) -> None:
-        """Cancel a probe or a pending fence. A fence in progress cannot be cancelled."""
+        """Cancel a probe or a pending fence. A fence in progress ends only with its FenceDone."""
         if self.step in (FailoverStep.PROBING, FailoverStep.FENCE_PENDING):
             self.step = FailoverStep.NONE
 

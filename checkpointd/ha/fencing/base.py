@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
@@ -52,6 +52,12 @@ class Fence(Protocol):
         """Determine within `timeout` seconds whether the old guest's host is alive. Changes nothing there."""
         ...
 
+    def begin_attempt(self, alive_ns: int, cancelled: Callable[[], bool]) -> None:
+        """Set FenceTarget.alive_ns and the `cancelled` of HostFence for the next fence(). A fence that neither shares
+        its results nor runs a program ignores both.
+        """
+        return
+
     def fence(self, timeout: float) -> FenceResult:
         """Destroy the old guest or prove that it is gone, within `timeout` seconds. Never raises."""
         ...
@@ -85,6 +91,9 @@ class HostFence(Fence):
 
     def probe(self, timeout: float) -> HostProbe:
         return HostProbe(None, None, f"{self._target.address} is unresponsive, and cannot be probed")
+
+    def begin_attempt(self, alive_ns: int, cancelled: Callable[[], bool]) -> None:
+        self._target, self._cancelled = replace(self._target, alive_ns=alive_ns), cancelled
 
     def close(self) -> None:
         self._closed = True

@@ -6,6 +6,7 @@ import fcntl
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -13,8 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.device import DeviceFence
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fence_device import FenceDevice
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.bmc import PASSWORD, Bmc, missing_program
@@ -209,3 +214,18 @@ def test_misspelt_option_is_reported_and_nothing_is_switched(bmc: Bmc, fence: Fe
     assert "line 8 is not an option of fence_ipmilan (the closest is `password`)" in problem.message
     assert not misspelt.fence(TIMEOUT).fenced
     assert bmc.requests == []
+
+
+def test_fence_earlier_success_does_not_count_for_a_session_that_has_continued(
+    bmc: Bmc, fence: Fences, tmp_path: Path
+) -> None:
+    """The device was that of another host, for example, and has been corrected since."""
+    uuid = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+    failovers = FailoverLog(OwnershipStore(tmp_path))
+    secondary = Fencer(uuid, failovers, lambda *_: fence(bmc.device(HOST)), TIMEOUT, time.monotonic_ns)
+    secondary.start_session(DomainInfo(uuid, 4, "web", 64, 64, "xen", HostIdentity("a1", 0, 0)), HOST)
+    assert fence(bmc.device(HOST)).fence(TIMEOUT).fenced
+    bmc.set_power(on=True)
+    last_contact_ns = time.monotonic_ns()
+    assert secondary.fence(1, 2, 8, last_contact_ns).result.fenced
+    assert not bmc.on

@@ -17,7 +17,7 @@ import zmq
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
-from checkpointd.ha.fencing.base import FenceResult, HostProbe
+from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
@@ -60,7 +60,7 @@ SEED = bytes(range(32))
 KEY = DigestKey(SEED)
 
 
-class FakeFence:
+class FakeFence(Fence):
     """A fence with scripted results."""
 
     def __init__(self) -> None:

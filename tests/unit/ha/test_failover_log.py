@@ -9,7 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
+from checkpointd.ha.fencing.base import Fence, FenceResult, FenceTarget, HostProbe
+from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo
@@ -155,3 +156,15 @@ def test_embedded_resume_finds_running_guest_or_reports_loss() -> None:
     assert EmbeddedRestorer(cast("EmbeddedHypervisor", StubHypervisor(INFO)), Mock()).resume(RECORD) == INFO.domid
     with pytest.raises(HypervisorError, match=r"Epoch 8 was lost .*web is not running on either host"):
         EmbeddedRestorer(cast("EmbeddedHypervisor", StubHypervisor()), Mock()).resume(RECORD)
+
+
+def test_running_fence_ends_when_peer_returns_and_may_have_stopped_it(failovers: FailoverLog, tmp_path: Path) -> None:
+    started = tmp_path / "started"
+    command = ("sh", "-c", f"touch {started}; sleep 20")
+    fence = CommandFence(command, FenceTarget(UUID, "web", 4, "192.0.2.1", "boot"))
+    secondary = Fencer(UUID, failovers, lambda *_: fence, 600.0, lambda: 0)
+    secondary.start_session(INFO, "192.0.2.1")
+    done = secondary.fence(1, 2, 8, 0, returned=started.exists)
+    assert done.result == FenceResult(False, "192.0.2.1 is reachable again")
+    assert not done.cancelled, "the device may have received the request"
+    assert failovers.load(UUID) is not None
