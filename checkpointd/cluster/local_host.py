@@ -443,7 +443,7 @@ class LocalHost:
         if self._services.exists(service) or self._daemon(service):
             return
         if self.hypervisor.guests().get(uuid, _NO_DOMAIN).state is DomainState.RUNNING:
-            self._hold_file(uuid).unlink(missing_ok=True)  # left by a switchover that was interrupted
+            self._release_hold(uuid)  # left by a switchover that was interrupted
         self._services.start(service, {**spec.options, **self._common, "on-peer-loss": "block"})
         deadline, seen = time.monotonic() + START_TIMEOUT * self._factor, not self._services.queues_starts
         while not self._daemon(service):
@@ -474,7 +474,7 @@ class LocalHost:
         try:
             hand_over(entry)
         except OwnershipError:  # the guest runs on
-            self._hold_file(uuid).unlink(missing_ok=True)
+            self._release_hold(uuid)
             raise
 
     # ------------------------------------------------------------ domains
@@ -486,6 +486,11 @@ class LocalHost:
     def _hold(self, info: DomainInfo) -> None:
         file = self._hold_file(info.uuid)
         put(paths.private(file.parent), file.name, identity_of(info).encode())
+
+    def _release_hold(self, uuid: str) -> None:
+        """Remove the hold of a switchover, unless its handover is stored: then every engine pauses the domain."""
+        if not self.records.load(uuid).handed_over:
+            self._hold_file(uuid).unlink(missing_ok=True)
 
     def _is_held(self, uuid: str, domain: LocalGuest) -> bool:
         if domain.state is not DomainState.PAUSED or domain.info is None:

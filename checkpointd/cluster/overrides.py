@@ -139,7 +139,8 @@ def _await_override(before: StoredGuest, host: HostId) -> ClusterRecord:
 def _publish(cluster: ClusterStore, uuid: str, current: ClusterRecord, forced: ClusterRecord) -> bool:
     """Swap the override in. Return False if another host has become the owner meanwhile."""
     while True:
-        new = replace(forced, term=max(forced.term, current.term + OVERRIDE_TERM_STEP))
+        # If possible, in the stored term: adopting a later one would cancel a promotion that is in progress.
+        new = forced if forced.term > current.term else replace(forced, term=current.term + OVERRIDE_TERM_STEP)
         found = cluster.swap(uuid, current, new, unfreeze=True)
         if found.owner != forced.owner or found.term >= new.term:
             return found.owner == forced.owner

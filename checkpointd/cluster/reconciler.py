@@ -381,9 +381,9 @@ class _GuestStep:
 
     def _owner_has_run_guest(self) -> bool:
         if self.record.cause is Cause.STANDBY:
-            return True  # only a host that has run the guest chooses a standby
+            return True  # only a host that has run the guest chooses a standby, or takes it out of the cluster
         owner = self._report_of(self.record.owner)
-        if owner is None or owner.stored is None or owner.stored.record != self.record:
+        if owner is None or owner.restored or owner.stored is None or owner.stored.record != self.record:
             return False
         return not owner.never_ran and (owner.replica is None or owner.domain is DomainState.RUNNING)
 
@@ -395,7 +395,7 @@ class _GuestStep:
             return self._blocked(problems.stale_state(self.spec.name, record.term))
         if local.never_ran:
             return self._complete_promotion()
-        if local.replica and local.replica.state is ReplicaState.PROMOTING and local.replica.term == record.term:
+        if self._is_starting_replica():
             return None
         if record.standby is None:  # no other host can start the guest, so the clients come first
             if local.engine:
@@ -421,7 +421,9 @@ class _GuestStep:
         if not self.view.quorum:
             return self._blocked(problems.NO_QUORUM)
         self.memory.chosen = None
-        if self.record.standby or self._has_intent:  # an earlier swap must not name a standby afterwards
+        # An earlier swap must not name a standby afterwards. And once this host no longer reports the guest, only the
+        # record's cause lets a former owner destroy its domain.
+        if self.record.standby or self._has_intent or self.record.cause is not Cause.STANDBY:
             return self._release_standby()
         return a.Unmanage(self.uuid)
 
@@ -461,11 +463,22 @@ class _GuestStep:
             return None
         if obstacle := self.obstacle:
             return self._blocked(obstacle)  # the secondary keeps trying meanwhile
+        if local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
+            return self._swap(self.view.host, None, Cause.BOOT)
         if not self.in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
         if previous and former and former.domain in (DomainState.RUNNING, DomainState.PAUSED):
             return self._swap(previous, None, Cause.RELINQUISH)
         return self._swap(self.view.host, None, Cause.BOOT)
+
+    def _is_starting_replica(self) -> bool:
+        """Return whether the secondary may be in the last step of a promotion, which follows the end of `never_ran`."""
+        local, replica = self.local, self.local.replica
+        if replica and replica.state is ReplicaState.PROMOTING and replica.term == self.record.term:
+            return True
+        no_domain_yet = local.permitted and local.domain is DomainState.ABSENT and local.end is None
+        is_unknown = self.record.cause in _PROMOTIONS and no_domain_yet and not self.view.local.secondary_ready
+        return is_unknown and not self._has_lasted("secondary not ready", PROCESS_LIMIT)
 
     # ------------------------------------------------------------ the owner without a domain
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.ownership import TRACKED, Lineage, Side, VolumeContent
+from checkpointd.ha.ownership import TRACKED, Lineage, Side, VolumeContent, origin_of
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 
@@ -237,9 +237,11 @@ def may_overwrite(
     `created`: the secondary creates volumes of this kind itself, so they need no assignment.
     """
     relation = ancestry(Lineage(record.generations, record.domain), source)
-    # Every term of a cluster adds a generation, so the last common one may have dropped out of the source's list.
-    if record.cluster and relation is Ancestry.UNRELATED and len(source.generations) == GENERATIONS_MAX:
-        relation = relation if record.conflict else Ancestry.ANCESTOR
+    # Every term of a cluster adds a generation, so the source may have dropped all common ones but its origin.
+    if record.cluster and relation is Ancestry.DIVERGED and len(source.generations) == GENERATIONS_MAX:
+        origin, common = origin_of(record.generations), set(record.generations) & set(source.generations)
+        if common == {origin} and origin == origin_of(source.generations):
+            relation = Ancestry.ANCESTOR
     paths = {probe.path for probe in volumes}
     for probe in volumes:
         known = record.volume(probe.path)

@@ -34,6 +34,16 @@ if TYPE_CHECKING:
 
 # Added to the term when an operator overrides the peer. The peer may take term n + 1 by a failover, so this is 2.
 OVERRIDE_TERM_STEP: Final = 2
+_OVERRIDE: Final = "forced-"  # the prefix of a generation that was begun without the other host's consent
+
+
+def origin_of(generations: tuple[str, ...]) -> str | None:
+    """Return the last generation that an override has begun, or else the first one. A record never drops it.
+
+    Only an override lets two copies diverge. So of two copies with the same origin, one descends from the other.
+    """
+    overrides = (each for each in reversed(generations) if each.startswith(_OVERRIDE))
+    return next(overrides, generations[0] if generations else None)
 
 
 class Side(StrEnum):
@@ -195,7 +205,7 @@ class Ownership:
 
         For a managed guest this is an operator's override, whose term etcd does not have.
         """
-        record = self._next_generation(inherit=inherit).in_term(term)
+        record = self._next_generation(inherit=inherit, override=True).in_term(term)
         if self.cluster:
             forced = ClusterRecord(record.term, self.cluster.host, None, Cause.FORCED)
             record = replace(record, cluster=StoredRecord(self.cluster.host, forced))
@@ -232,9 +242,11 @@ class Ownership:
         volumes = self._relabel(REPLICAS, VolumeContent.FINAL) if final else self.volumes
         return replace(self, secondary=None if self.secondary is Side.LOCAL else self.secondary, volumes=volumes)
 
-    def failed_over(self, term: int) -> Ownership:
-        """Return the record of a guest that continues here from its replica, whose disks are synced."""
-        record = self._next_generation(inherit=True)
+    def failed_over(self, term: int, *, override: bool = False) -> Ownership:
+        """Return the record of a guest that continues here from its replica, whose disks are synced. `override`: an
+        operator has forced it.
+        """
+        record = self._next_generation(inherit=True, override=override)
         volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
         failover = self.failover
         if failover and not (self.promoted and self.term == term):  # otherwise this is a retry
@@ -282,7 +294,7 @@ class Ownership:
         return replace(new, term=record.term, peer=peer, cluster=StoredRecord(host, record))
 
     def _as_owner(self, record: ClusterRecord) -> Ownership:
-        stored = self.cluster
+        stored, override = self.cluster, record.cause is Cause.FORCED
         if stored is None and self.owner is Side.LOCAL and self.secondary is Side.PEER:
             raise OwnershipError(
                 f"{self.display_name} is not added to the cluster, because its secondary in a pair may have a replica. "
@@ -290,14 +302,14 @@ class Ownership:
             )
         if stored and stored.has_claim and self.failover and self.owner is not None:
             failover = replace(self.failover, term=record.term, phase=FailoverPhase.FEEDING, proof="its claim has won")
-            return replace(self, failover=failover).failed_over(record.term)
+            return replace(self, failover=failover).failed_over(record.term, override=override)
         if self.owner is Side.LOCAL:  # also by default, if the record was removed
             current = stored is not None or self.term > 0 or record.cause is Cause.PROTECT
         else:  # the volumes of a former owner have all writes, unless a session has overwritten them since
             returned = record.cause in (Cause.RELINQUISH, Cause.FORCED)
             current = returned and self.owner is Side.PEER and not self.replicas and bool(self.generations)
         if current:
-            new = self._next_generation(inherit=True)
+            new = self._next_generation(inherit=True, override=override)
         else:  # a replica still needs `failover --force`, which recovers its journal
             new = self if self.replicas and self.owner is Side.PEER else self.restored()
         return replace(new.in_term(record.term), promoted=False, failover=None, secondary=None)
@@ -371,11 +383,13 @@ class Ownership:
         kept = (volume for volume in self.volumes if not {volume.path, volume.identity} & taken)
         return replace(self, volumes=tuple(sorted((*kept, *new), key=lambda volume: volume.path)))
 
-    def _next_generation(self, *, inherit: bool) -> Ownership:
-        generations = (*(self.generations if inherit else ()), secrets.token_hex(8))
-        return replace(
-            self, owner=Side.LOCAL, generations=generations[-GENERATIONS_MAX:], since=time.time(), handed_over=0
-        )
+    def _next_generation(self, *, inherit: bool, override: bool = False) -> Ownership:
+        new = (_OVERRIDE if override else "") + secrets.token_hex(8)
+        generations = (*(self.generations if inherit else ()), new)
+        if len(generations) > GENERATIONS_MAX:
+            dropped = 1 if generations[0] == origin_of(generations) else 0
+            generations = generations[:dropped] + generations[dropped + 1 :]
+        return replace(self, owner=Side.LOCAL, generations=generations, since=time.time(), handed_over=0)
 
     def _relabel(self, old: tuple[VolumeContent, ...], new: VolumeContent) -> tuple[VolumeRecord, ...]:
         return tuple(replace(volume, content=new) if volume.content in old else volume for volume in self.volumes)

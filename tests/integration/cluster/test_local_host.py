@@ -183,6 +183,19 @@ def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
     assert bases[0] == 0 < bases[1] < bases[2] < bases[3]
 
 
+def test_domain_that_a_restarted_engine_pauses_for_its_handover_is_held(site: Site) -> None:
+    owner = site.a
+    site.manage()
+    site.protect(owner, site.b)
+    owner.do(a.StartSwitchover(UUID), a.StopEngine(UUID))
+    owner.local.hypervisor.resume(owner.local.hypervisor.find(uuid=UUID))  # as if the engine had died before the pause
+    owner.do(a.StartEngine(UUID, site.spec))
+    owner.wait(lambda guest: guest.domain is DomainState.PAUSED)
+    site.swap(owner, None, Cause.STANDBY)
+    owner.do(a.StopEngine(UUID))
+    assert owner.guest.held
+
+
 def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> None:
     owner, standby = site.a, site.b
     site.manage()

@@ -132,6 +132,18 @@ def test_forced_failover_with_quorum_is_swapped_in_unless_owner_replies(hosts: t
     assert beta.record() == stored.record == ClusterRecord(4, beta.host.id, None, Cause.FORCED)
 
 
+def test_override_is_swapped_in_with_its_stored_term_after_a_late_swap(hosts: tuple[Member, Member]) -> None:
+    """Adopting a later term would cancel the promotion that the override has begun."""
+    alpha, beta = hosts
+    before = alpha.record()
+    alpha.store.swap(UUID, before, before.next(alpha.host.id, None, Cause.STANDBY))
+    alpha.agent.close()
+    assert beta.run("failover", UUID, "--force") == 0
+    stored = beta.records.load(UUID).cluster
+    assert stored
+    assert beta.record() == stored.record
+
+
 def test_overrides_without_quorum_on_both_hosts_stay_frozen_until_discard(
     hosts: tuple[Member, Member], server: EtcdCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

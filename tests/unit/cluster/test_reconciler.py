@@ -35,6 +35,7 @@ A, B, C = HOSTS[:3]
 SPEC = GuestSpec(info=DomainInfo(UUID, 1, "web", 1 << 18, 1 << 18, "embedded", HostIdentity("boot", 1, 1)))  # 1 GiB
 PAIRED = ClusterRecord(5, A.id, B.id, Cause.STANDBY)
 ALONE = ClusterRecord(5, A.id, None, Cause.STANDBY)
+WON = ClusterRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
 REFUSAL = Problem("no-space", "The volume group is full.")
 IDLE = HostReport(secondary_ready=True, free_memory=8 * GIB)
 
@@ -235,6 +236,38 @@ def test_guest_is_relinquished_only_to_its_former_owner() -> None:
     assert reconciler.step(current, 0) == [a.Swap(UUID, won, won.next(B.id, None, Cause.BOOT))]
     current = with_peer(current, A, domain=DomainState.PAUSED)
     assert reconciler.step(current, 0) == [a.Swap(UUID, won, won.next(A.id, None, Cause.RELINQUISH))]
+
+
+def test_guest_that_runs_although_its_promotion_has_failed_is_not_relinquished() -> None:
+    """An operator has unpaused the restored domain, so it may have replied to clients."""
+    current = view(WON, host=B, intent=7, never_ran=True, replica=ReplicaReport(state=ReplicaState.FAILED, term=6))
+    current = with_peer(current, A, domain=DomainState.PAUSED)
+    assert first_action(current) == (a.Swap(UUID, WON, WON.next(B.id, None, Cause.BOOT)), 0)
+
+
+@pytest.mark.parametrize("replica", [ReplicaReport(state=ReplicaState.UNRESPONSIVE), None])
+def test_new_owner_does_not_boot_while_its_secondary_may_be_starting_the_guest(replica: ReplicaReport | None) -> None:
+    current = view(WON, host=B, domain=DomainState.ABSENT, replica=replica)
+    current = replace(current, local=replace(current.local, secondary_ready=False))
+    assert first_action(current) == (a.StoreIntent(UUID, 7), r.PROCESS_LIMIT)
+
+
+def test_former_owner_keeps_its_domain_while_the_owner_cannot_run_the_guest() -> None:
+    current, stored = view(WON, domain=DomainState.PAUSED, held=True), StoredRecord(B.id, WON)
+    assert Reconciler().step(with_peer(current, B, stored=stored, restored=True), 0) == []
+    assert Reconciler().step(with_peer(current, B, stored=stored), 0) == [a.DestroyGuest(UUID)]
+
+
+@pytest.mark.parametrize("cause", [Cause.FAILOVER, Cause.BOOT, Cause.FORCED])
+def test_former_owner_that_returns_after_unprotect_destroys_its_domain(cause: Cause) -> None:
+    record, spec = replace(WON, cause=cause), replace(SPEC, desired=Desired.UNMANAGED)
+    action, _ = first_action(view(record, spec, host=B, intent=0))
+    if isinstance(action, a.StoreIntent):
+        swap, _ = first_action(view(record, spec, host=B, intent=action.term))
+        assert isinstance(swap, a.Swap)
+        record = swap.new
+    assert first_action(view(record, spec, host=B))[0] == a.Unmanage(UUID)
+    assert first_action(view(record, spec, domain=DomainState.PAUSED, held=True))[0] == a.DestroyGuest(UUID)
 
 
 @pytest.mark.parametrize("found", [replace(PAIRED, term=4), ALONE, None])

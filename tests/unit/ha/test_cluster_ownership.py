@@ -147,14 +147,32 @@ def test_unmanaged_is_refused_with_claim_and_leaves_other_copies_unbootable() ->
     assert (left.cluster, gate(left), left.volumes[0].content) == (None, RefusalCode.NOT_OWNER, VolumeContent.REPLICA)
 
 
+def after_many_terms(owner: Ownership) -> Ownership:
+    """Return the owner's record after more terms than it lists generations."""
+    for _ in range(GENERATIONS_MAX + 1):
+        assert owner.cluster is not None
+        host = owner.cluster.host
+        owner = owner.adopted(host, owner.cluster.record.next(host, None, Cause.BOOT), None)
+    return owner
+
+
 def test_host_absent_for_more_terms_than_generations_may_be_overwritten() -> None:
     a, b = hosts()
-    record = PAIRED
-    for _ in range(GENERATIONS_MAX + 1):
-        record = record.next("a", None, Cause.BOOT)
-        a = a.adopted("a", record, None)
-    assert overwrite(b, a) is None
-    assert overwrite(b, a.standalone(record.term + 2, inherit=False)) == RefusalCode.SPLIT_BRAIN
+    assert overwrite(b, after_many_terms(a)) is None
+    a = after_many_terms(a).standalone(1000, inherit=True)
+    b = b.standing_by("a", Lineage(a.generations), volume(VolumeContent.REPLICA))
+    assert overwrite(b, after_many_terms(a)) is None, "both copies descend from the override"
+
+
+@pytest.mark.parametrize("override", ["unrelated disks", "related disks", "replica"])
+def test_copies_that_an_override_has_separated_stay_a_split_brain_after_many_terms(override: str) -> None:
+    a, b = hosts()
+    a = a.adopted("a", ALONE, None)
+    if override == "replica":
+        b = b.claimed(PAIRED.term, 7).adopted("b", ClusterRecord(4, "b", None, Cause.FORCED), None)
+    else:
+        b = b.standalone(4, inherit=override == "related disks")
+    assert overwrite(a, after_many_terms(b)) == overwrite(b, after_many_terms(a)) == RefusalCode.SPLIT_BRAIN
 
 
 # -------------------------------------------------------------------- the start gate
