@@ -87,7 +87,8 @@ def test_may_start_each_case_has_its_reason(case: str) -> None:
     refusal = arbiter.may_start(record, start, peer)
     assert reason(refusal) is expected
     if refusal and peer in (None, UNREACHABLE):
-        assert "web --force`" in str(refusal), "it names the override"
+        command = "switchover web`" if refusal.code == RefusalCode.MIGRATION else "web --force`"
+        assert command in str(refusal), "it names the command to use instead"
 
 
 def test_must_query_peer_only_for_a_new_domain_with_a_known_secondary() -> None:
