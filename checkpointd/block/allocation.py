@@ -69,10 +69,16 @@ def rename(old: Path, new: Path) -> None:
 
 
 def remove(path: Path) -> None:
-    """Remove a volume and its data, if it exists."""
+    """Remove a volume and its data, if it exists. Fails if that would also remove its snapshots."""
     if not path.exists():
         return
     if lvm := _logical_volume(path):
+        # The first attribute of an origin is `o`, or `O` during a merge. A thin snapshot outlives its origin.
+        if _lvm("lvs", "--noheadings", "--options", "lv_attr", "/".join(lvm)).strip().startswith(("o", "O")):
+            raise VolumeError(
+                f"{path} has snapshots, which would be removed with it, so it was kept. List them with `lvs {lvm[0]}`, "
+                "and remove them first."
+            )
         _lvm("lvremove", "--yes", "/".join(lvm))
         return
     try:
@@ -96,7 +102,8 @@ def _logical_volume(path: Path) -> tuple[str, str] | None:
     return None
 
 
-def _lvm(*command: str) -> None:
+def _lvm(*command: str) -> str:
+    """Run a command of LVM, and return its output."""
     words = " ".join(command)
     try:
         done = subprocess.run(
@@ -109,3 +116,4 @@ def _lvm(*command: str) -> None:
     if done.returncode:
         cause = " ".join(done.stderr.split()).removesuffix(".") or f"exit code {done.returncode}"
         raise VolumeError(f"`{words}` failed: {cause}. Check the volume group with `vgs` and `lvs`.")
+    return done.stdout

@@ -15,10 +15,9 @@ from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.capacity import available_memory, measure
-from checkpointd.hypervisor.xen import versions
 from checkpointd.preflight.gather import gather_local
 from checkpointd.preflight.local_checks import run_checks
-from checkpointd.preflight.peer_checks import PAGING_SHARE, PER_DOMAIN, parse_version
+from checkpointd.preflight.peer_checks import PAGING_SHARE, PER_DOMAIN
 from checkpointd.preflight.result import PER_PFN, Verdict, mib
 from checkpointd.secondary.admission import Admission
 from checkpointd.secondary.preflight import check_disks
@@ -81,8 +80,13 @@ def prepare(
         # The guest's last known domain may have been on this host.
         elsewhere = replace(info, host=HostIdentity("", 0, 0))
         Admission(hypervisor, in_memory=secondary.replica_storage == "memory").require(elsewhere, 0)
-        if problem := records.load(info.uuid).conflict or _check_xen(info):
+        if problem := records.load(info.uuid).conflict:
             return problem
+        if hypervisor.name == "xen":
+            from checkpointd.cluster import compatibility  # only on a Xen host
+
+            if problem := compatibility.check(info):
+                return problem
         with volumes.provided(hypervisor, records, info, overwrite=overwrite):
             request = CheckRequest(info.uuid, info.name, "", config, volumes=str(info.config.get("volumes", "")))
             if problem := check_disks(request, secondary, hypervisor) or hypervisor.check_can_restore(config):
@@ -92,16 +96,3 @@ def prepare(
     except CheckpointdError as error:
         return problem_of(error)
     return None
-
-
-def _check_xen(info: DomainInfo) -> Problem | None:
-    if "xen" not in info.config:
-        return None
-    theirs, ours = str(info.config["xen"]), str(versions.running())
-    if parse_version(ours) >= parse_version(theirs):
-        return None
-    return Problem(
-        "peer-xen-older",
-        f"Xen {ours} cannot restore {info.name}, which runs on Xen {theirs}.",
-        "Upgrade Xen on that host.",
-    )

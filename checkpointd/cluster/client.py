@@ -64,12 +64,15 @@ class Survey:
         return selector.select(guest, self.summary.guests)
 
     def select(self, guest: str, *, unmanaged: bool = False) -> str:
-        """Return the UUID of a guest. `unmanaged`: also of one that has left the cluster. Raises NoSuchDomainError."""
+        """Return the UUID of a guest. `unmanaged`: also of one that has left the cluster. Raises NoSuchDomainError,
+        and UsageError if there are several.
+        """
         if found := self.find(guest):
             return found.uuid
-        for uuid, each in self.state.guests.items() if unmanaged else ():
-            if guest == each.spec.name or guest.lower() == uuid:
-                return uuid
+        # The domain ID in a spec may be that of another guest by now.
+        searched = self.state.guests.values() if unmanaged and selector.as_domid(guest) is None else ()
+        if former := selector.select(guest, (each.spec.info for each in searched)):
+            return former.uuid
         raise NoSuchDomainError(f"The cluster has no guest {guest}. {UNCHANGED} `checkpointd status` lists the guests.")
 
     def guest(self, uuid: str) -> GuestSummary:

@@ -202,7 +202,9 @@ class LocalHost:
                     )
                 guests[uuid] = report
             for (uuid, _), info in self._describe(wanted).items():
-                guests[uuid] = replace(guests[uuid], info=info)
+                # The guest controls `nr_pfns`. With an invalid value, the other hosts would reject the entire report.
+                if info.nr_pfns and not info.p2m_problem:
+                    guests[uuid] = replace(guests[uuid], info=info)
         return HostReport(
             version=checkpointd.__version__,
             secondary_ready=daemons.secondary_ready,
@@ -271,13 +273,22 @@ class LocalHost:
 
         def find(info: DomainInfo) -> DomainInfo | None:
             with suppress(HypervisorError):  # the domain has just ended; otherwise the next report retries
-                return self.hypervisor.find(domid=info.domid, uuid=info.uuid)
+                return self._description(info)
             return None
 
         known = {key: info for key, info in self._descriptions.items() if key in wanted}
         found = self._lookups.run({key: partial(find, info) for key, info in wanted.items() if key not in known})
         self._descriptions = known | {key: info for key, info in found.items() if info is not None}
         return self._descriptions
+
+    def _description(self, domain: DomainInfo) -> DomainInfo:
+        """Return the description of a domain for its spec. Raises HypervisorError."""
+        info = self.hypervisor.find(domid=domain.domid, uuid=domain.uuid)
+        if self.hypervisor.name != "xen":
+            return info
+        from checkpointd.cluster import compatibility  # only on a Xen host
+
+        return compatibility.with_requirements(info)
 
     # ------------------------------------------------------------ the secondary
 
@@ -592,7 +603,7 @@ class LocalHost:
                     f"Stop it: `systemctl disable --now {Service(found.uuid).unit}`."
                 )
             admission.require_protectable(found, os.environ | variables(self._common))
-        return self.hypervisor.find(domid=found.domid, uuid=found.uuid)
+        return self._description(found)
 
     def purge_volumes(self, uuid: str) -> list[str]:
         """Remove the volumes with a guest's replica, and return their paths. Raises OwnershipError while this host is

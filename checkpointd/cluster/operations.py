@@ -238,6 +238,8 @@ class Operations:
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
         if spec.desired is not Desired.UNMANAGED and survey.guest(uuid).state is GuestState.SWITCHING:
             raise ClusterError(f"{spec.name} is being moved or booted. {UNCHANGED} Retry when that has completed.")
+        if purge:
+            self._require_owners_copy(survey, uuid)
         self._update(survey, uuid, replace(spec, desired=Desired.UNMANAGED, move_to=None))
         for survey in self._surveys(f"{spec.name} is not released yet"):
             holders = [host for host in survey.hosts_up if survey.report(host.id, uuid).stored]
@@ -257,6 +259,19 @@ class Operations:
             else:
                 command = f"checkpointd unprotect {shlex.quote(spec.name)} --purge"
                 self._output.line(f"Its replica volumes were kept. `{command}` removes them.")
+
+    def _require_owners_copy(self, survey: Survey, uuid: str) -> None:
+        """Raise OwnershipError if other hosts have a copy of the guest's disks, and its owner has none."""
+        owner, name = survey.owner(uuid), survey.state.guests[uuid].spec.name
+        report = survey.report(owner.id, uuid)
+        holders = " and ".join(
+            sorted(host.name for host in survey.hosts_up if survey.report(host.id, uuid).has_volumes)
+        )
+        if holders and not (report.has_volumes or report.domain is DomainState.RUNNING):
+            raise OwnershipError(
+                f"{owner.name} has no valid copy of the disks of {name}, so that on {holders} may be the only copy. "
+                f"{UNCHANGED} To destroy it, first run `checkpointd discard {shlex.quote(name)}` there."
+            )
 
     def _purge(self, uuid: str, hosts: list[Host]) -> None:
         results = self._client.rpc.call_all(hosts, "purge_volumes", timeout=SLOW_CALL, uuid=uuid)

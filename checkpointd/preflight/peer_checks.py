@@ -17,6 +17,7 @@ from checkpointd.preflight.result import (
     unknown,
     warning,
 )
+from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import CheckpointdError, FenceError, RefusedError, SplitBrainError, WireError
 from checkpointd.wire.messages import CheckReply, FenceStatus, parse_words
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from checkpointd.preflight.facts import DomainFacts, Facts, PeerFacts, PrimaryConfig
-    from checkpointd.util.domain_info import CpuPolicy
 
 # Xen's overhead for a guest: HAP page tables as libxl sizes them, 1 MiB per vcpu and 8 KiB per MiB (libs/light: paging
 # memory), and a rounded-up allowance for the domain itself.
@@ -54,9 +54,10 @@ def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
         else:
             yield _memory(domain, reply)
         if facts.hypervisor == "xen":
-            yield _cpu(domain.cpu, reply)
+            yield check_cpu(domain.cpu, CpuPolicy(parse_words(reply.cpu_features), parse_words(reply.cpu_leaves)))
             if domain.build and domain.build.kind == "hvm":
-                yield _device_model(facts, reply)
+                local = "" if isinstance(facts.capacity, CheckpointdError | None) else facts.capacity.emulator
+                yield check_device_model(local, reply.emulator)
     yield _existing_guest(reply)
     if problem := reply.start_problem:
         message = f"A failover would fail, because the other host cannot start the guest: {problem.message}"
@@ -156,9 +157,9 @@ def _memory(domain: DomainFacts, reply: CheckReply) -> CheckResult:
     return ok(name, message)
 
 
-def _cpu(guest: CpuPolicy, reply: CheckReply) -> CheckResult:
+def check_cpu(guest: CpuPolicy, host: CpuPolicy) -> CheckResult:
     """Check that the other host supports the guest's CPU policy, as Xen does on restore (xen/lib/x86/policy.c)."""
-    features, leaves = parse_words(reply.cpu_features), parse_words(reply.cpu_leaves)
+    features, leaves = host.features, host.leaves
     if not guest.features or not features or len(leaves) != len(guest.leaves):
         return unknown(
             "CPU",
@@ -191,25 +192,24 @@ def _cpu(guest: CpuPolicy, reply: CheckReply) -> CheckResult:
     return ok("CPU", "The other host supports all of the guest's CPU features.")
 
 
-def _device_model(facts: Facts, reply: CheckReply) -> CheckResult:
-    """Check that the other host's QEMU can load the state of this host's QEMU."""
+def check_device_model(local: str, other: str) -> CheckResult:
+    """Check that the other host's QEMU can load the state of the guest's QEMU, given their versions."""
     name = "peer device model"
-    local = "" if isinstance(facts.capacity, CheckpointdError | None) else facts.capacity.emulator
-    if not local or not reply.emulator:
+    if not local or not other:
         return unknown(
             name,
             "qemu-unknown",
             "One of the hosts does not report its QEMU version.",
             "The other host needs the same or a later version. Compare `/usr/libexec/xen-qemu-system-i386 --version`.",
         )
-    if parse_version(reply.emulator) < parse_version(local):
+    if parse_version(other) < parse_version(local):
         return refused(
             name,
             "peer-qemu-older",
-            f"QEMU {reply.emulator} on the other host cannot load the state of QEMU {local} on this host.",
+            f"QEMU {other} on the other host cannot load the state of the guest's QEMU {local}.",
             "Upgrade the other host (Debian: qemu-system-xen).",
         )
-    return ok(name, f"QEMU {reply.emulator} on the other host, {local} on this host.")
+    return ok(name, f"QEMU {other} on the other host, {local} on this host.")
 
 
 def _existing_guest(reply: CheckReply) -> CheckResult:

@@ -35,7 +35,7 @@ from checkpointd.ha.cluster_record import Cause, StoredRecord
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.util import codec, selector
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.errors import NoSuchDomainError
+from checkpointd.util.errors import NoSuchDomainError, OwnershipError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from tests.support.rigs import etcd as rig
@@ -56,6 +56,7 @@ class FakeAgent:
         self.prepared: list[bool] = []  # `overwrite` of each request
         self.events: list[StateChange] = []
         self.purged = False
+        self.has_volumes = True
         keys = KeyStore(self.state_dir / "keys").own()
         handlers: dict[str, Any] = {
             "report": self.report,
@@ -97,7 +98,8 @@ class FakeAgent:
 
     def _report_of(self, guest: Guest) -> GuestReport:
         record, desired = guest.record, guest.spec.desired
-        report = GuestReport(stored=None if desired is Desired.UNMANAGED else StoredRecord(self.host.id, record))
+        stored = None if desired is Desired.UNMANAGED else StoredRecord(self.host.id, record)
+        report = GuestReport(stored=stored, has_volumes=self.has_volumes)
         if record.owner == self.host.id and desired is not Desired.STOPPED:
             engine = EngineReport(state=EngineState.PROTECTED, term=record.term) if record.standby else None
             return replace(report, domain=DomainState.RUNNING, engine=engine, problem=self.cluster.problem)
@@ -275,6 +277,26 @@ def test_unprotect_keeps_volumes_until_purge_and_reuses_no_term(protected: FakeC
     term = protected.web.record.term
     assert protected.run("protect web --no-wait")[0] == 0
     assert (protected.web.record.term, protected.web.spec.desired) == (term + 1, Desired.RUNNING)
+
+
+def test_purge_keeps_replicas_if_owner_has_lost_its_copy(protected: FakeCluster) -> None:
+    spec = protected.web.spec
+    protected.store.update_spec(WEB.uuid, spec, replace(spec, desired=Desired.STOPPED))
+    protected.sleep(0)
+    protected.alpha.has_volumes = False
+    protected.refuses("unprotect web --purge", OwnershipError.exit_code, "may be the only copy")
+    assert not any(agent.purged for agent in protected.agents)
+
+
+def test_purge_refuses_name_of_several_former_guests(protected: FakeCluster) -> None:
+    assert protected.run("unprotect web")[0] == 0
+    web, other = protected.web, rig.example_guest(2, protected.alpha.host).spec.info.uuid
+    protected.store.add_guest(other, replace(web, spec=replace(web.spec, info=replace(web.spec.info, uuid=other))))
+    protected.sleep(0)
+    protected.refuses("unprotect web --purge", 2, "is ambiguous")
+    protected.refuses(f"unprotect {WEB.domid} --purge", 4, "no guest")
+    assert not any(agent.purged for agent in protected.agents)
+    assert protected.run(f"unprotect {other} --purge")[0] == 0
 
 
 def test_start_boots_stopped_guest(protected: FakeCluster) -> None:

@@ -42,3 +42,13 @@ def test_logical_volume_keeps_its_identity_when_renamed_and_replaces_none() -> N
     for path in (NEW, LV, LV):
         allocation.remove(path)
     assert sh("lvs --noheadings my-vg") == ""
+
+
+def test_logical_volume_with_snapshot_is_not_removed() -> None:
+    allocation.create(LV, 4 << 20)
+    sh("lvcreate --snapshot --size 4M --name backup my-vg/web")
+    with pytest.raises(VolumeError, match="has snapshots"):
+        allocation.remove(LV)
+    assert sh("lvs --noheadings --options lv_name my-vg").split() == ["backup", "web"]
+    sh("lvremove --yes my-vg/backup")
+    allocation.remove(LV)

@@ -14,7 +14,7 @@ import pytest
 from checkpointd.cluster import actions as a
 from checkpointd.cluster import local_host
 from checkpointd.cluster.local_host import LocalHost
-from checkpointd.cluster.reports import GuestReport
+from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
@@ -27,11 +27,14 @@ from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements
 from checkpointd.net import state as output_state
+from checkpointd.util import codec
+from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
 from checkpointd.util.proc import HostIdentity, identify
 from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.scripts import script
+from tests.support.processes import until
 
 NAME = f"/local/domain/{DOMID}/name"
 DEAD = HostIdentity("an earlier boot", 1, 1)
@@ -319,6 +322,36 @@ def test_complete_shutdown_applies_on_reboot_only_with_permit(
     assert (len(restarts), "preserves it" in str(problem)) == ((1, False) if action == "restart" else (0, True))
 
 
+def described(local: LocalHost, info: DomainInfo, monkeypatch: pytest.MonkeyPatch) -> HostReport:
+    """Return the report of an owner whose domain is `info`, as another host decodes it."""
+    facts = inspection.XenDomainFacts(0, None, CpuPolicy((3,), (13,)))
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: facts)
+    monkeypatch.setattr(local.hypervisor, "find", lambda **_: info)
+    own(local)
+    until(lambda: local.observe(ClusterState()) and local._descriptions, "the description")
+    return codec.loads(HostReport, codec.dumps(local.observe(ClusterState())))
+
+
+@pytest.mark.parametrize(("kind", "emulator"), [("hvm", "7.2.22"), ("pvh", None)])
+def test_description_has_cpu_policy_and_qemu_version(
+    local: LocalHost, monkeypatch: pytest.MonkeyPatch, kind: str, emulator: str | None
+) -> None:
+    monkeypatch.setattr(requirements, "device_model_version", lambda: "7.2.22")
+    info = replace(info_of(), config={"xen": "4.17", "xl": json.dumps({"c_info": {"type": kind}})})
+    reported = described(local, info, monkeypatch).guests[UUID].info
+    assert reported == local.describe_guest(UUID)
+    assert (reported.config["cpu_features"], reported.config.get("emulator")) == ("00000003", emulator)
+
+
+@pytest.mark.parametrize("nr_pfns", [0, 1 << 40])
+def test_guest_cannot_make_its_hosts_report_invalid(
+    local: LocalHost, monkeypatch: pytest.MonkeyPatch, nr_pfns: int
+) -> None:
+    """A PV guest writes its highest frame number to its shared info page."""
+    info = replace(info_of(nr_pfns), config={"xl": json.dumps({"c_info": {"type": "pv"}})})
+    assert described(local, info, monkeypatch).guests[UUID].info is None
+
+
 def test_prepare_standby_creates_volume_only_if_all_checks_pass(
     dom0: Dom0, local: LocalHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -339,6 +372,12 @@ def test_prepare_standby_creates_volume_only_if_all_checks_pass(
     assert refusal() == "guest-on-peer"
     dom0.guest.gone = True
     assert refusal(xen="4.20") == "peer-xen-older"
+    host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy((0b01,), (13, 0, 8)), ballooned=False)
+    monkeypatch.setattr(inspection, "inspect_host", lambda: host)
+    monkeypatch.setattr(requirements, "device_model_version", lambda: "7.2.22")
+    config |= {"cpu_features": "00000001", "cpu_leaves": "0000000d:00000000:00000008", "emulator": "7.2.22"}
+    assert refusal(cpu_features="00000003") == "cpu-features-missing"
+    assert refusal(emulator="10.0.2") == "peer-qemu-older"
     assert refusal(volumes='{"xvda":[4096,4096,""]}') == "disks-unusable"
     monkeypatch.setattr(requirements, "missing", lambda *_: ["the bridge xenbr0"])
     assert refusal() == "requirements-missing"
