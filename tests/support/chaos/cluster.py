@@ -17,18 +17,19 @@ import random
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import Counter, defaultdict
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.demo.etcd import EtcdCluster, Member
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
+from checkpointd.util.errors import StateError
 from tests.support import ROOT
 from tests.support.chaos.operators.machines import BOX, BRIDGE, PROGRAM, Machine, create_bridge, run
 from tests.support.oracles.durability import DurabilityClient
@@ -47,7 +48,8 @@ SETTLE_LIMIT = 240.0  # s for that; several of the agent's longest timeouts
 CONCURRENT = 3  # faults at most
 MEAN_GAP = 1.0  # s between two faults
 SHORTEST, LONGEST = 0.2, 7.0  # s that a fault lasts: less and more than every heartbeat timeout
-WATCH_DELAY = 30.0  # s by which a change in etcd may be seen late, because the watched member is down
+END = "/campaign/end"  # a key whose change ends the replay of etcd's history
+STATE_SIZE = "512m"  # of a host's state directory; an undo log needs ample free space
 NOWHERE = "02:00:00:00:ff:ff"  # frames to this address are lost without an error
 INSIDE = "--inside"
 
@@ -56,38 +58,25 @@ def log_line(text: str) -> None:
     sys.stderr.write(f"{time.strftime('%H:%M:%S', time.gmtime())}.{int(time.time() % 1 * 1000):03} {text}\n")
 
 
-class RecordHistory(Closing):
-    """Follows every change of the guests' records in etcd."""
-
-    def __init__(self, etcd: EtcdCluster, bundle: Path) -> None:
-        self.records: dict[str, list[tuple[float, ClusterRecord]]] = defaultdict(list)  # by UUID, with the time seen
-        flags = (f"--cacert={bundle}/ca.crt", f"--cert={bundle}/client.crt", f"--key={bundle}/client.key")
-        watch = ("watch", "--prefix", "--rev=1", "--write-out=json", "/checkpointd/guests/")
-        self._process = subprocess.Popen(
-            ["etcdctl", f"--endpoints={etcd.endpoints}", *flags, *watch],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            env={"PATH": os.environ["PATH"]},
-        )
-        self._thread = threading.Thread(target=self._follow, name="watch", daemon=True)
-        self._thread.start()
-
-    def _follow(self) -> None:
-        assert self._process.stdout
-        for line in self._process.stdout:
-            for event in json.loads(line)["Events"]:
-                *_, uuid, kind = base64.b64decode(event["kv"]["key"]).decode().split("/")
-                if kind == "record":
-                    record = codec.loads(ClusterRecord, base64.b64decode(event["kv"]["value"]), lenient=True)
-                    self.records[uuid].append((time.monotonic(), record))
-
-    def boots(self, uuid: str) -> list[float]:
-        return [seen for seen, record in self.records[uuid] if record.cause is Cause.BOOT]
-
-    def close(self) -> None:
-        self._process.kill()
-        self._thread.join()
-        self._process.communicate()
+def record_history(etcd: EtcdCluster, bundle: Path) -> dict[str, list[ClusterRecord]]:
+    """Return every record that each guest has had, by UUID. etcd must have a quorum."""
+    flags = (f"--cacert={bundle}/ca.crt", f"--cert={bundle}/client.crt", f"--key={bundle}/client.key")
+    etcdctl = ("etcdctl", f"--endpoints={etcd.endpoints}", *flags, "--write-out=json")
+    environment, records = {"PATH": os.environ["PATH"]}, defaultdict(list)
+    put = subprocess.run([*etcdctl, "put", END, ""], env=environment, capture_output=True, check=True)
+    last = json.loads(put.stdout)["header"]["revision"]
+    with subprocess.Popen(
+        [*etcdctl, "watch", "--prefix", "--rev=1", "/"], env=environment, stdout=subprocess.PIPE
+    ) as watch:
+        assert watch.stdout
+        for entry in (event["kv"] for line in watch.stdout for event in json.loads(line)["Events"]):
+            key = base64.b64decode(entry["key"]).decode()
+            if key.endswith("/record"):
+                records[key.split("/")[-2]].append(codec.loads(ClusterRecord, base64.b64decode(entry["value"])))
+            if entry["mod_revision"] >= last:
+                break
+        watch.kill()
+    return records
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +92,12 @@ class Cluster(Closing):
     def __init__(self, directory: Path) -> None:
         with ExitStack() as stack:
             create_bridge()
-            self.hosts = [stack.enter_context(Machine(name, n, directory)) for n, name in enumerate(HOSTS, 1)]
+            self.hosts = [
+                stack.enter_context(Machine(name, n, directory, disk=STATE_SIZE)) for n, name in enumerate(HOSTS, 1)
+            ]
             self.etcd = stack.enter_context(self._start_etcd(directory))
-            self.history = stack.enter_context(RecordHistory(self.etcd, directory / "tls" / HOSTS[0]))
+            self._bundle = directory / "tls" / HOSTS[0]
+            self._boots: dict[str, set[float]] = defaultdict(set)  # the Unix times of each guest's boots, by UUID
             for host in self.hosts:
                 host.boot()
                 bundle = ("--certificates", str(directory / "tls" / host.name))
@@ -155,16 +147,27 @@ class Cluster(Closing):
                 return [f"not recovered within {SETTLE_LIMIT:g} s; no reply from {silent}:\n{text}"]
             time.sleep(1)
 
+    def collect_boots(self, host: Machine) -> None:
+        """Find the boots of guests in a host's input logs. Call this before the host boots, which deletes them."""
+        for path in host.volumes.glob("*/*.inputs"):
+            uuid, started_ns, _ = path.name.split(".")
+            with suppress(StateError):  # the power failed before its header was written
+                if inputlog.read(path).base_step == 0:
+                    self._boots[uuid].add(int(started_ns) / 1e9)
+
     def violations(self) -> list[str]:
-        """Return all that the clients, etcd's history and the hosts' logs show."""
+        """Return all that the clients and the hosts' logs show."""
+        for host in self.hosts:
+            self.collect_boots(host)
         found = [text for host in self.hosts for text in host.tracebacks()]
         for guest in self.guests:
-            checker, terms = guest.client.checker, [record.term for _, record in self.history.records[guest.uuid]]
-            texts = [*checker.violations, *checker.unexplained(self.history.boots(guest.uuid), WATCH_DELAY)]
-            if terms != list(range(terms[0], terms[0] + len(terms))):
-                texts.append(f"its terms are not consecutive: {terms}")
+            checker = guest.client.checker
+            texts = [*checker.violations, *checker.unexplained(self._boots[guest.uuid])]
             found += (f"{guest.name}: {text}" for text in texts)
         return found
+
+    def records(self) -> dict[str, list[ClusterRecord]]:
+        return record_history(self.etcd, self._bundle)
 
     def close(self) -> None:
         self._stack.close()
@@ -207,6 +210,7 @@ class Faults:
         host.cut_power()
 
         def boot() -> None:
+            self._cluster.collect_boots(host)
             host.boot()
             for source, destination in +self._cuts:
                 self._apply_cut(source, destination)
@@ -391,11 +395,14 @@ def campaign(directory: Path, seed: int, count: int) -> dict[str, Any]:
             violations = cluster.settle() + cluster.violations()
             settled.append(round(time.monotonic() - ended, 1))
             log_line(f"{applied.total()} faults; recovered after {settled[-1]} s; {len(violations)} violations")
-        records = [record for each in cluster.history.records.values() for _, record in each]
+        history = cluster.records()
+        for uuid, records in history.items():
+            if (terms := [record.term for record in records]) != list(range(1, len(terms) + 1)):
+                violations.append(f"the terms of {uuid} are not consecutive: {terms}")
         return {
             "seed": seed,
             "faults": dict(applied),
-            "terms": dict(Counter(record.cause for record in records)),
+            "terms": dict(Counter(record.cause for records in history.values() for record in records)),
             "replies": sum(guest.client.answered for guest in cluster.guests),
             "disk_writes": sum(guest.client.checker.saved for guest in cluster.guests),
             "recovery_s": settled,

@@ -35,7 +35,7 @@ class Reply:
 class Rollback:
     """Writes that were only in memory have vanished between two times. Only a boot may do that."""
 
-    after: float  # monotonic s
+    after: float  # Unix time
     before: float
     text: str
 
@@ -90,13 +90,13 @@ class DurabilityChecker:
         key.durable = found
         self.saved += 1
 
-    def unexplained(self, boots: Iterable[float], slack: float) -> list[str]:
-        """Return the rollbacks without a boot. `boots`: their times, each of which is late by at most `slack` s."""
+    def unexplained(self, boots: Iterable[float]) -> list[str]:
+        """Return the rollbacks without a boot. `boots`: their times."""
         times = list(boots)
         return [
             f"acknowledged writes were lost without a boot: {each.text}"
             for each in self.rollbacks
-            if not any(each.after < boot < each.before + slack for boot in times)
+            if not any(each.after < boot < each.before for boot in times)
         ]
 
 
@@ -119,12 +119,12 @@ class DurabilityClient(Closing):
     def _run(self) -> None:
         for number in itertools.count(1):
             verb, key = "save" if number % 3 == 0 else "set", f"k{number // 3 % KEYS}"
-            sent = time.monotonic()
+            sent = time.time()
             while (reply := self._try(number, verb, key)) is None:
                 if self._closed.is_set():
                     return
             now = time.monotonic()
-            self.checker.check(verb, key, reply, sent, now)
+            self.checker.check(verb, key, reply, sent, time.time())
             self.longest_wait, self.last_reply = max(self.longest_wait, now - self.last_reply), now
             self.answered += 1
             if self._closed.wait(0.02):  # an unprotected guest would otherwise take a whole core

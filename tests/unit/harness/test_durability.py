@@ -45,5 +45,5 @@ def test_lost_memory_needs_a_boot_at_that_time() -> None:
     checker = checker_after_writes()
     checker.check("save", "k", Reply(1, 1, "v1"), 9, 10)
     assert checker.violations == []
-    assert checker.unexplained([8.0], slack=1) == []
-    assert len(checker.unexplained([3.0, 12.0], slack=1)) == 1
+    assert checker.unexplained([8.0]) == []
+    assert len(checker.unexplained([3.0, 12.0])) == 1

@@ -130,7 +130,8 @@ class Program:
 class Machine(Closing):
     """A host. Only its state (`directory`/state) and its guests' volumes (`directory`/volumes) survive a power cut."""
 
-    def __init__(self, name: str, number: int, directory: Path) -> None:
+    def __init__(self, name: str, number: int, directory: Path, *, disk: str = DISK) -> None:
+        """`disk`: the size of its state file system."""
         self.name = name
         self.number = number
         self.directory = directory / name
@@ -144,7 +145,7 @@ class Machine(Closing):
         self._power: subprocess.Popen[bytes] | None = None
         self._init = 0
         self.state_dir, self.volumes = self.directory / "state", self.directory / "volumes"
-        for path, size in ((self.state_dir, DISK), (self.volumes, VOLUMES)):
+        for path, size in ((self.state_dir, disk), (self.volumes, VOLUMES)):
             path.mkdir(mode=0o700, parents=True)
             run("mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "disk", str(path))
         (self.directory / "logs").mkdir()
