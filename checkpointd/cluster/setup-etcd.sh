@@ -2,10 +2,11 @@
 # Configures and starts this machine's etcd member, from the bundle in which this script is. It needs Debian's
 # etcd-server and etcd-client, and does not need checkpointd.
 #
-#   sh setup-etcd                    the first start; or a new member, after `etcdctl member add`
-#   sh setup-etcd --replace          the same, although etcd.service is already in use on this machine
-#   sh setup-etcd --restore FILE     replace the member's data by a backup from `etcdctl snapshot save`
+#   sh setup-etcd                      the first start; or a further member, after `etcdctl member add`
+#   sh setup-etcd --in-place-of NAME   remove the lost member NAME from etcd, and add this one
+#   sh setup-etcd --restore FILE       replace the member's data by a backup from `etcdctl snapshot save`
 #
+# Add --replace if etcd.service is already in use on this machine.
 # No data is deleted. DESTDIR is prepended to all paths.
 set -eu
 
@@ -41,6 +42,68 @@ has_data() {
     [ -d "$data/member/wal" ]
 }
 
+# Runs etcdctl with the bundle's certificate. The first argument is the endpoints.
+client() {
+    endpoints=$1
+    shift
+    etcdctl --endpoints="$endpoints" --cacert="$bundle/ca.crt" --cert="$bundle/client.crt" --key="$bundle/client.key" "$@"
+}
+
+# Sets $others to the client URLs of the bundle's other members, and $members to etcd's list of members. Its lines are:
+# ID,started or unstarted,name,peer URL,client URL,...
+list_members() {
+    others=$(other_peers | sed 's/:2380$/:2379/' | paste -sd, -)
+    members=$(client "$others" member list 2>/dev/null) ||
+        fail "No other member replies at $others. Nothing was changed. Check that they run, and that this bundle is" \
+            "from their CA. If most members are lost, restore etcd: see docs/guide/etcd.md."
+    members=$(echo "$members" | tr -d ' ')
+}
+
+other_peers() {
+    setting INITIAL_CLUSTER | tr , '\n' | cut -d= -f2 | grep -vxF "$peer" | sort
+}
+
+# Succeeds if $members has this member, and it has never run.
+is_added() {
+    echo "$members" | grep -qF ",unstarted,,$peer,"
+}
+
+# Runs `etcdctl member`. etcd refuses a change until its members have been connected for 5 s.
+change_members() {
+    tries=20
+    until output=$(client "$others" member "$@" 2>&1); do
+        tries=$((tries - 1))
+        case $tries:$output in
+        [1-9]*'unhealthy cluster'*) sleep 1 ;;
+        *) fail "\`etcdctl member $1\` failed: $(echo "$output" | tail -n 1). Repeat this command." ;;
+        esac
+    done
+}
+
+# Removes the member $lost and adds this one. Continues after an interrupted run.
+take_place() {
+    list_members
+    old=$(echo "$members" | awk -F, -v name="$lost" '$3 == name')
+    staying=$(echo "$members" | awk -F, -v name="$lost" -v own="$peer" '$3 != name && ($3 != "" || $4 != own) { print $4 }')
+    if [ -n "$old" ] && client "$(echo "$old" | cut -d, -f5)" endpoint health >/dev/null 2>&1; then
+        fail "The member $lost is healthy. Nothing was changed. To replace it anyway, run \`systemctl disable --now" \
+            "etcd\` there first."
+    fi
+    if [ "$(echo "$staying" | sort)" != "$(other_peers)" ]; then
+        current=$(echo "$members" | awk -F, '{ print $3 "=" $4 }' | sort | paste -sd, -)
+        [ -n "$old" ] || fail "etcd has no member $lost. Nothing was changed. Its members are $current."
+        fail "This bundle is for the members $(setting INITIAL_CLUSTER), but etcd has $current. Nothing was changed." \
+            "Delete the bundle, and create it again with all members except $lost."
+    fi
+    client "$others" endpoint health >/dev/null 2>&1 ||
+        fail "Not all of the members $others are healthy. Nothing was changed. Start them, and repeat this command."
+    if [ -n "$old" ]; then
+        change_members remove "${old%%,*}"
+        echo "The etcd member $lost was removed."
+    fi
+    is_added || change_members add "$(setting NAME)" --peer-urls="$peer"
+}
+
 # Writes etcd's environment file, with the arguments as further lines.
 configure() {
     {
@@ -66,30 +129,48 @@ for name in $(env | sed -n 's/^\(ETCDCTL_[A-Z_]*\)=.*/\1/p'); do
     unset "$name" # etcdctl rejects a flag whose variable is set
 done
 
-case $#:${1:-} in
-0: | 1:--replace)
-    if [ -e "$data" ]; then
-        fail "$data exists, so this member is already set up. Nothing was changed. Check \`systemctl status etcd\`."
-    fi
-    if [ $# = 0 ] && ! [ -e "$units/checkpointd.conf" ] && is_in_use; then
-        fail "etcd.service has a configuration or data of its own. Nothing was changed. To run this member in its" \
-            "place, add --replace. The old data directory is kept."
-    fi
-    ;;
-2:--restore)
+peer=$(setting INITIAL_ADVERTISE_PEER_URLS)
+address=${peer#https://}
+address=$(echo "${address%:*}" | tr -d '[]')
+if command -v ip >/dev/null && ! ip route get "$address" 2>/dev/null | grep -q '^local '; then
+    fail "This bundle is for $(setting NAME) at $address, and this machine does not have that address. Nothing was" \
+        "changed. Run the script of this machine's bundle."
+fi
+replace='' lost='' backup=''
+while [ $# -gt 0 ]; do
+    case $1:${2:+value}:$lost$backup in
+    --replace:*) replace=yes ;;
+    --in-place-of:value:) lost=$2 && shift ;;
+    --restore:value:) backup=$2 && shift ;;
+    *) fail "usage: sh setup-etcd [--replace] [--in-place-of NAME | --restore FILE]" ;;
+    esac
+    shift
+done
+
+if [ -n "$backup" ]; then
     # The cluster ID follows from the token, which must be the same on all members and new for each backup.
-    token=$(sha256sum <"$2")
+    token=$(sha256sum <"$backup")
     rm -rf "$data.new"
-    etcdctl snapshot restore "$2" --data-dir="$data.new" --name="$(setting NAME)" \
+    etcdctl snapshot restore "$backup" --data-dir="$data.new" --name="$(setting NAME)" \
         --initial-cluster="$(setting INITIAL_CLUSTER)" --initial-cluster-token="${token%% *}" \
-        --initial-advertise-peer-urls="$(setting INITIAL_ADVERTISE_PEER_URLS)" >/dev/null ||
-        fail "Cannot restore $2. Nothing was changed."
-    ;;
-*) fail "usage: sh setup-etcd [--replace | --restore FILE]" ;;
-esac
+        --initial-advertise-peer-urls="$peer" >/dev/null ||
+        fail "Cannot restore $backup. Nothing was changed."
+elif has_data; then
+    fail "$data has data, so this member is already set up. Nothing was changed. Check \`systemctl status etcd\`."
+elif [ -z "$replace" ] && ! [ -e "$units/checkpointd.conf" ] && is_in_use; then
+    fail "etcd.service has a configuration or data of its own. Nothing was changed. To run this member in its" \
+        "place, add --replace. The old data directory is kept."
+elif [ -n "$lost" ]; then
+    take_place
+    rm -f "$bundle/token" # an unused copy of a first member's bundle still has it
+elif ! [ -e "$bundle/token" ]; then
+    list_members
+    is_added || fail "etcd already exists, and expects no new member at $peer. Nothing was changed. Add" \
+        "--in-place-of NAME, with the name of the lost member."
+fi
 
 systemctl stop etcd
-if [ "${1:-}" = --restore ]; then
+if [ -n "$backup" ]; then
     [ ! -e "$data" ] || mv "$data" "$(mktemp -d "$data.old.XXXXXX")"
     mv "$data.new" "$data"
     chown -R etcd:etcd "$data"

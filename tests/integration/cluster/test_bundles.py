@@ -126,13 +126,26 @@ def test_documented_restore_and_member_replacement_work(machines: Machines) -> N
     assert reply.ranges[0].values == {"/key": b"old"}
     assert list(machines.directory.glob("a/var/lib/etcd/checkpointd.old.*/checkpointd/member/wal"))
 
-    machines.shell("c", "systemctl stop etcd")
-    lost = next(line for line in machines.etcdctl("a", "member list").stdout.splitlines() if ", c, " in line)
-    until(lambda: not machines.etcdctl("a", f"member remove {lost.partition(',')[0]}").returncode, "the removal")
-    add = f"member add d --peer-urls=https://{machines.address('d')}:2380"
-    until(lambda: not machines.etcdctl("a", add).returncode, "the addition")
     assert machines.certificates("abd") == 0
-    assert machines.setup("d").returncode == 0
+    members = machines.etcdctl("a", "member list").stdout
+    assert "Add --in-place-of NAME" in machines.setup("d").stderr
+    assert "has no member x" in machines.setup("d", "--in-place-of x").stderr
+    assert "c is healthy" in machines.setup("d", "--in-place-of c").stderr
+    machines.shell("b", "systemctl stop etcd")
+    machines.request("a", "a", etcd.get("/key"))
+    assert "This bundle is for the members" in machines.setup("d", "--in-place-of b").stderr
+    machines.shell("c", "systemctl stop etcd")
+    assert "Nothing was changed" in machines.setup("d", "--in-place-of c").stderr
+    machines.shell("b", "systemctl start etcd")
+    machines.request("b", "b", etcd.get("/key"))
+    assert machines.etcdctl("a", "member list").stdout == members
+    assert not (machines.directory / "d/etc").exists()
+
+    (machines.directory / "d/etc").touch()  # interrupts the script after it has changed the members
+    assert "c was removed" in machines.setup("d", "--in-place-of c").stdout
+    (machines.directory / "d/etc").unlink()
+    result = machines.setup("d", "--in-place-of c")
+    assert result.returncode == 0, result.stderr
     assert machines.request("d", "d", etcd.get("/key")).cluster_id == reply.cluster_id
 
 

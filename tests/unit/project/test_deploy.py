@@ -58,7 +58,7 @@ def test_units_use_existing_options_and_exit_codes(unit: str, cls: type[options.
     role, *arguments = command.split()
     assert role == cls.role
     flags = [argument[2:].replace("-", "_") for argument in arguments if argument.startswith("--")]
-    assert flags
+    assert "config" not in flags  # it would make the file mandatory, and a cluster needs none
     assert set(flags) <= set(options.rows(cls))
     (codes,) = re.findall(r"^RestartPreventExitStatus=(.*)$", text, re.MULTILINE)
     assert {int(code) for code in codes.split()} <= set(exit_codes())

@@ -26,6 +26,7 @@ DIRECTORY_NAMES = {path.name for path in PATHS if path.is_dir()}
 DOCUMENTS = sorted(path for path in PATHS if path.suffix == ".md" and not path.is_symlink())
 COLUMNS = 100
 XEN_PITFALLS = 72
+CLUSTER_COMMANDS = 30  # the most that the life cycle of a cluster may take, on all hosts together
 
 each_document = pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 
@@ -139,3 +140,8 @@ def test_every_xen_pitfall_has_an_answer() -> None:
     assert [int(number) for number in rows] == list(range(1, XEN_PITFALLS + 1))
     answer = re.compile(r"`[\w/.]+:{1,2}\w+`|(PV|COLO|HVM) only|Left to xl|as \d+|`--|not called")
     assert [number for number, row in rows.items() if not answer.search(row)] == []
+
+
+def test_cluster_life_cycle_has_few_commands() -> None:
+    commands = re.findall(r"^[a-z]+# +\S.*$", read("docs/guide/cluster.md"), re.MULTILINE)
+    assert 0 < sum(1 + line.count("&&") for line in commands) <= CLUSTER_COMMANDS
