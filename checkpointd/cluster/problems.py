@@ -70,7 +70,7 @@ def stale_state(name: str, term: int) -> Problem:
 def no_standby(refusal: Problem | None) -> Problem:
     """`refusal`: why the last attempt has failed; None: no host could be asked."""
     if refusal is None:
-        return Problem("no-standby", "No other host is up and undrained.")
+        return Problem("no-standby", "No other host is ready to be the standby.")
     return Problem("no-standby", refusal.message, refusal.hint)
 
 

@@ -46,7 +46,7 @@ def test_life_cycle_of_manual_needs_no_command_after_failure() -> None:
 
         alpha.power_off()
         until(lambda: roles(beta) == ("unprotected", "beta", None), "the failover")
-        assert "Failed over. No other host is up and undrained." in beta.call("status").stdout
+        assert "Failed over. No other host is ready to be the standby." in beta.call("status").stdout
         alpha.power_on()
         beta.run("status", "--wait", "protected")
         assert "web: Running again after" in alpha.run("history", "web")

@@ -136,12 +136,12 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
             checkpointd(host, f"cluster join --etcd {urls} --address {host.address} --certificates /root/{host.name}")
         running.console.wait_for("database system is ready to accept connections", BOOTED)
         wire.run(*PSQL, f"--command={TABLES}")
-        checkpointd(a, f"protect {name} --interval 500ms --standby b --overwrite --timeout {PROTECT_LIMIT:.0f}s")
+        checkpointd(b, f"protect {name} --interval 1s --standby b --overwrite --timeout {PROTECT_LIMIT:.0f}s")
         tellers = [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
         wait_commits(tellers)
 
-        for source, target in ((a, b), (b, a)):
-            checkpointd(source, f"switchover {name} --timeout {PROTECT_LIMIT:.0f}s")
+        for target in (b, a):  # commands run on the standby, whose emulated processor is less busy
+            checkpointd(target, f"switchover {name} --timeout {PROTECT_LIMIT:.0f}s")
             wait_commits(tellers)
             wait_protected(target)
             assert "p" not in (rig.state(target, name) or "p"), f"the guest does not run on host {target.name}"

@@ -35,8 +35,9 @@ def describe(result: UnplugResult, guest: str) -> str | None:
     """Return the operator's message for a result, if it needs one. `guest`: its name or UUID."""
     if result is UnplugResult.BLOCKED:
         return (
-            "Network output stays blocked: the secondary may have a replica. Restart `checkpointd primary` for the "
-            f"guest. If the secondary's host is permanently down, run `checkpointd standalone {guest} --force`."
+            "Network output stays blocked: the secondary may have a replica. In a cluster, the agent resolves that. "
+            "In a pair, restart `checkpointd primary` for the guest. If the secondary's host is permanently down, run "
+            f"`checkpointd standalone {guest} --force`."
         )
     return "Unblocked the guest's network output." if result is UnplugResult.UNPLUGGED else None
 
