@@ -13,6 +13,7 @@ from checkpointd.cli.stdio import printable
 from checkpointd.cluster import etcd, hosts, recovery, rpc, services
 from checkpointd.cluster.client import ClusterClient
 from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.schema import Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import paths
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
@@ -128,10 +129,19 @@ def _certificates(args: argparse.Namespace) -> int:
     machines = [bundles.Machine.parse(text) for text in args.machines]
     written = bundles.write(args.out, machines)
     for machine in machines:
-        step = f", and run `sh {machine.name}/{bundles.SCRIPT}` there" if machine.address else ""
-        outcome = f"copy it to {machine.name}{step}" if machine in written else "exists, and was not changed"
-        print(f"{args.out / machine.name}: {outcome}.")
-    print(f"Keep {args.out / bundles.AUTHORITY} for later hosts, and keep it secret. Then run on each Xen host:")
+        bundle, script = args.out / machine.name, f"{machine.name}/{bundles.SCRIPT}"
+        if machine not in written:
+            outcome = "exists, and was not changed"
+        elif not machine.address:
+            outcome = f"copy it to {machine.name}"
+        elif not (bundle / bundles.BOOTSTRAP_FILE).exists():
+            outcome = f"if {machine.name} is the new member, copy it there, and run `sh {script} --in-place-of OLD`"
+        elif machine.name == hosts.default_name():
+            outcome = f"run `sh {bundle / bundles.SCRIPT}` here"
+        else:
+            outcome = f"copy it to {machine.name}, and run `sh {script}` there"
+        print(f"{bundle}: {outcome}.")
+    print(f"Back up {args.out / bundles.AUTHORITY} for later hosts, and keep it secret. Then run on each new Xen host:")
     print(f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE")
     return 0
 
@@ -160,6 +170,8 @@ def _print_recovery(plan: recovery.Plan | None) -> int:
         name = guest.spec.name if guest.spec else uuid
         if guest.frozen:
             print(printable(f"{name}: FROZEN. {guest.frozen}"))
+        elif guest.spec and guest.spec.desired is Desired.UNMANAGED:
+            print(printable(f"{name} ({uuid}): was taken out of the cluster with `unprotect`"))
         elif record := guest.record:
             standby = names.get(record.standby or "", "none")
             print(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.cli import cluster_commands
@@ -32,10 +31,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    from checkpointd.cluster import services
     from checkpointd.cluster.membership import Membership
 
-    if args.shutdown:
-        if Membership.load(args.state_dir) is None or not is_shutting_down():
+    if args.shutdown:  # systemd also runs ExecStop when only the agent is restarted
+        if Membership.load(args.state_dir) is None or not services.is_shutting_down():
             return 0
         args.timeout = args.timeout or SHUTDOWN_TIMEOUT
     with cluster_commands.operations(args) as operations:
@@ -44,12 +44,3 @@ def run(args: argparse.Namespace) -> int:
         else:
             operations.drain(args.host)
     return 0
-
-
-def is_shutting_down() -> bool:
-    """Return whether systemd is shutting the host down. It also runs ExecStop when only the agent is restarted."""
-    try:
-        state = subprocess.run(["systemctl", "is-system-running"], capture_output=True, text=True, check=False).stdout
-    except FileNotFoundError:
-        return False
-    return state.strip() == "stopping"

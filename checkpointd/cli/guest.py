@@ -77,8 +77,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=units.parse_size,
         default=0,
         metavar="SIZE",
-        help="disk size, such as 8MiB; a multiple of 4KiB. The disk persists, and the next guest with the same --uuid "
-        "boots from it (default: no disk)",
+        help="disk size, such as 8MiB; a multiple of 4KiB. The disk is a file in the run directory, and the next guest "
+        "with the same --uuid boots from it (default: no disk)",
     )
     parser.add_argument("--name", default="", help="name (default: guest-DOMID)")
     parser.add_argument("--uuid", type=UUID, help="UUID (default: random)")

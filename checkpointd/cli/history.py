@@ -72,6 +72,10 @@ def _show_cluster(args: argparse.Namespace, membership: Membership, local: Seque
     for host, event in events if args.all else essential(events):
         text = _describe(event) if args.all and event.role != "agent" else _summarize(event)
         print(printable(f"{history.utc(event.time)}  {host:{width}}  {text}"))
+    if args.guest and not events:
+        print(
+            printable(f"No events were found for {args.guest}. `checkpointd status` lists the guests."), file=sys.stderr
+        )
     if remote.missing:
         print(f"The events of {', '.join(remote.missing)} are missing: no agent responds there.", file=sys.stderr)
 

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 PEER_PORT: Final = 2380
 AUTHORITY: Final = "ca"  # the directory of the CA
 SCRIPT: Final = "setup-etcd"
+BOOTSTRAP_FILE: Final = "token"
 _CA_KEY: Final = "ca.key"
 
 
@@ -123,5 +124,5 @@ def _bundle(
         "member.key": member.key,
         "etcd.env": "".join(f"ETCD_{name}={value}\n" for name, value in settings.items()).encode(),
         SCRIPT: resources.files("checkpointd.cluster").joinpath(f"{SCRIPT}.sh").read_bytes(),
-        **({"token": f"{token}\n".encode()} if token else {}),
+        **({BOOTSTRAP_FILE: f"{token}\n".encode()} if token else {}),
     }

@@ -51,7 +51,10 @@ _EXPLANATIONS: Final = {
         "Check this host's clock, and pass its bundle to `checkpointd cluster join --certificates DIR`.",
     ),
     REFUSED: ("etcd refused the request", "Check the URLs, and run `journalctl -u etcd` on the members."),
-    UNREACHABLE: ("etcd is unreachable", "Check the URLs and the network, and run `systemctl status etcd` there."),
+    UNREACHABLE: (
+        "etcd is unreachable",
+        "Check the URLs and the network, and run `systemctl status etcd` on the members: most of them must run.",
+    ),
 }
 
 Clause: TypeAlias = dict[str, Any]  # a condition or an operation, in the gateway's JSON form

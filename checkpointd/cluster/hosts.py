@@ -38,6 +38,11 @@ if TYPE_CHECKING:
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
+def default_name() -> str:
+    """Return this host's name in the cluster, unless `cluster join` is given another one."""
+    return socket.gethostname().partition(".")[0]
+
+
 def check_name(name: str) -> str:
     """Return `name` if it can name a host, and its directories. Raises UsageError."""
     if not _NAME.fullmatch(name):
@@ -66,7 +71,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
     a CheckpointdError, and then nothing was changed.
     """
     earlier = Membership.load(state_dir)
-    name = check_name(request.name or (earlier.name if earlier else socket.gethostname().partition(".")[0]))
+    name = check_name(request.name or (earlier.name if earlier else default_name()))
     if earlier and name != earlier.name:
         raise UsageError(f"This host is a member as {earlier.name}. To rename it, run `checkpointd cluster leave`.")
     certificates = request.certificates or (earlier.directory if earlier else None)
@@ -245,7 +250,8 @@ def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> N
     hosts = cluster.read().hosts.values()
     host = next((host for host in hosts if host.name == name), None)
     if host is None:
-        raise UsageError(f"The cluster has no host {name}. Its hosts are {_listed([each.name for each in hosts])}.")
+        names = _listed([each.name for each in hosts])
+        raise UsageError(f"The cluster has no host {name}. Nothing was changed. Its hosts are {names}.")
 
     def check(state: ClusterState) -> HostId:
         _require_no_role(state, host.id, name, is_up=lambda: is_up(host))

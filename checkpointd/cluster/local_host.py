@@ -517,8 +517,7 @@ class LocalHost:
         for disk, path in self.hypervisor.volume_paths(info).items():
             if not path.exists():  # the embedded backend would create an empty one
                 raise VolumeError(
-                    f"{path}, the disk {disk} of {info.name}, does not exist, so the guest is not booted. Restore or "
-                    "activate that volume."
+                    f"The volume {path} ({disk}) does not exist, so {info.name} is not booted. Restore or activate it."
                 )
         try:
             self.hypervisor.boot(info, self._state_dir)

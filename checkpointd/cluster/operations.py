@@ -344,16 +344,17 @@ class Operations:
                 "another host, or shut the guests down."
             )
         self._set_drain(survey, host, Drain.OPERATOR)
-        self._await_empty(survey, host)
+        self._await_empty(survey, host, shutdown=False)
 
     def drain_for_shutdown(self) -> None:
         """Drain this host until its next boot, unless an operator has drained it."""
         survey = self._begin()
         if host := survey.state.hosts.get(self._client.host):
             self._set_drain(survey, host, host.drain or Drain.SHUTDOWN)
-            self._await_empty(survey, host)
+            self._await_empty(survey, host, shutdown=True)
 
-    def _await_empty(self, survey: Survey, host: Host) -> None:
+    def _await_empty(self, survey: Survey, host: Host, *, shutdown: bool) -> None:
+        """Wait until a drained host has no guest or replica."""
         pending = survey.guests_on(host.id)
         owned = {uuid for uuid in pending if survey.state.guests[uuid].record.owner == host.id}
         failures, seen = [], set(pending)
@@ -379,13 +380,15 @@ class Operations:
             if not pending:
                 break
             self._output.progress(f"Waiting for {', '.join(survey.guest(uuid).name for uuid in pending)}.")
-        undrain = f"`checkpointd undrain {host.name}`"
+        ends_at_boot = shutdown and host.drain is not Drain.OPERATOR
+        end = f"{host.name} has booted" if ends_at_boot else f"`checkpointd undrain {host.name}`"
         if failures:
-            heading = f"{host.name} is not empty. The agents keep trying, until {undrain}."
+            consequence = "Its guests go down with it." if shutdown else f"The agents keep trying, until {end}."
+            heading = f"{host.name} is not empty. {consequence}"
             raise ClusterError("\n  ".join([heading, *failures]))
         self._output.line(f"{host.name} is empty.")
         if len(survey.alternatives_to(host.id)) < 2 and any(map(survey.is_running, survey.state.guests)):
-            self._output.line(f"No other standby is available. The guests are unprotected until {undrain}.")
+            self._output.line(f"No other standby is available. The guests are unprotected until {end}.")
 
     def undrain(self, name: str, *, wait: bool = False) -> None:
         """Let a host be a standby again. `wait`: until every guest that should run is protected."""

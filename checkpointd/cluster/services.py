@@ -76,10 +76,11 @@ def choose_services(run_dir: Path, state_dir: Path, exited: Callable[[], object]
     """Return systemd's services if this process runs as AGENT_UNIT, otherwise children. `exited` is called when a child
     has exited. `root` contains proc and run.
     """
+    children = ChildServices(run_dir, state_dir, exited)
     with suppress(OSError):
         if any(line.endswith(f"/{AGENT_UNIT}") for line in (root / "proc/self/cgroup").read_text("utf-8").splitlines()):
-            return SystemdServices(root / "run")
-    return ChildServices(run_dir, state_dir, exited)
+            return SystemdServices(root / "run", children)
+    return children
 
 
 def variables(options: Mapping[str, str]) -> dict[str, str]:
@@ -136,14 +137,20 @@ class ChildServices:
 
 
 class SystemdServices:
-    """Runs services as the units in deploy/systemd, which read /run/checkpointd/services/NAME.env."""
+    """Runs services as the units in deploy/systemd, which read /run/checkpointd/services/NAME.env.
+
+    systemd starts no unit while the host shuts down, but a guest may then need a new primary to leave the host. Such a
+    service is a child of the agent.
+    """
 
     queues_starts = True
 
-    def __init__(self, run: Path) -> None:
+    def __init__(self, run: Path, children: Services) -> None:
         """`run`: /run. The units name that path, whatever run directory is configured."""
         self._directory = run / "checkpointd" / "services"
         self._units = run / "systemd" / "units"
+        self._children = children
+        self._started_as_child: set[Service] = set()
 
     def start(self, service: Service, options: Mapping[str, str]) -> None:
         file = paths.private(self._directory) / f"{service.name}.env"
@@ -154,13 +161,24 @@ class SystemdServices:
             file.with_suffix(".new").rename(file)
         except OSError as error:
             raise DaemonError(f"Cannot write {file}: {error.strerror}. Free space there.") from error
-        _run("systemctl", "start", "--no-block", service.unit)
+        try:
+            _run("systemctl", "start", "--no-block", service.unit)
+        except DaemonError:
+            if not is_shutting_down():
+                raise
+            self._started_as_child.add(service)
+            self._children.start(service, options)
 
     def exists(self, service: Service) -> bool:
+        if service in self._started_as_child:
+            return self._children.exists(service)
         # systemd keeps this link from a unit's start until it is inactive or has failed.
         return (self._units / f"invocation:{service.unit}").is_symlink()
 
     def kill(self, service: Service) -> None:
+        if service in self._started_as_child:
+            self._children.kill(service)
+            return
         # Only the main process: the supervisor and the NBD server of a guest are in the same unit. `stop` then cancels
         # the automatic restart, and its SIGTERM finds no process.
         with suppress(DaemonError):  # the unit has no main process
@@ -177,12 +195,22 @@ class SystemdServices:
             time.sleep(STOP_POLL)
 
     def last_error(self, service: Service) -> str:
+        if service in self._started_as_child:
+            return self._children.last_error(service)
         message = ""
         with suppress(DaemonError):  # these fields match the output of the unit's processes, and not systemd's own
             matches = f"_SYSTEMD_UNIT={service.unit}", "_TRANSPORT=stdout"
             lines = _run("journalctl", "--boot", "--lines=20", "--output=cat", *matches).replace("\n  ", " ")
             message = next((line for line in reversed(lines.splitlines()) if line.startswith("checkpointd")), "")
         return f"{message} See `journalctl -u {service.unit}`.".lstrip()
+
+
+def is_shutting_down() -> bool:
+    """Return whether systemd is shutting the host down."""
+    try:
+        return _run("systemctl", "is-system-running", check=False).strip() == "stopping"
+    except DaemonError:
+        return False
 
 
 def stop_secondary(run_dir: Path) -> None:
@@ -203,7 +231,7 @@ def kill_process(process: HostIdentity, grace: float = 0.0) -> None:
         )
 
 
-def _run(*command: str) -> str:
+def _run(*command: str, check: bool = True) -> str:
     """Run a program of systemd, and return its output. Raises DaemonError."""
     words = " ".join(command)
     environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
@@ -219,6 +247,6 @@ def _run(*command: str) -> str:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise DaemonError(f"Cannot run `{words}`: {error}. Check `systemctl status`.") from error
-    if done.returncode:
+    if check and done.returncode:
         raise DaemonError(f"`{words}` failed: {done.stderr.strip().removesuffix('.')}. Check `systemctl status`.")
     return done.stdout

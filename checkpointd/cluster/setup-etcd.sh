@@ -151,10 +151,10 @@ if [ -n "$backup" ]; then
     # The cluster ID follows from the token, which must be the same on all members and new for each backup.
     token=$(sha256sum <"$backup")
     rm -rf "$data.new"
-    etcdctl snapshot restore "$backup" --data-dir="$data.new" --name="$(setting NAME)" \
+    output=$(etcdctl snapshot restore "$backup" --data-dir="$data.new" --name="$(setting NAME)" \
         --initial-cluster="$(setting INITIAL_CLUSTER)" --initial-cluster-token="${token%% *}" \
-        --initial-advertise-peer-urls="$peer" >/dev/null ||
-        fail "Cannot restore $backup. Nothing was changed."
+        --initial-advertise-peer-urls="$peer" 2>&1) ||
+        fail "Cannot restore $backup: $(echo "$output" | tail -n 1). Nothing was changed."
 elif has_data; then
     fail "$data has data, so this member is already set up. Nothing was changed. Check \`systemctl status etcd\`."
 elif [ -z "$replace" ] && ! [ -e "$units/checkpointd.conf" ] && is_in_use; then

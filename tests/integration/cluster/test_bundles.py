@@ -175,6 +175,21 @@ def test_certificates_with_bad_input_writes_nothing(machines: Machines, argument
     assert not (machines.directory / "out").exists()
 
 
+def test_certificates_for_later_member_prints_replacement(
+    machines: Machines, capsys: pytest.CaptureFixture[str]
+) -> None:
+    machines.certificates("abc")
+    assert "--in-place-of" not in capsys.readouterr().out
+    machines.certificates("abd")
+    assert "`sh d/setup-etcd --in-place-of OLD`" in capsys.readouterr().out
+
+
+def test_setup_on_wrong_machine_changes_nothing(machines: Machines) -> None:
+    assert machines.certificates("", "a=203.0.113.77") == 0
+    assert "does not have that address" in machines.setup("a").stderr
+    assert not (machines.directory / "a/etc").exists()
+
+
 def test_certificates_again_changes_no_file_and_keeps_keys_private(machines: Machines) -> None:
     out = machines.directory / "out"
     machines.certificates("ab")

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.cli import drain, main
+from checkpointd.cli import main
 from checkpointd.cluster import client, operations, problems, store
 from checkpointd.cluster.etcd import put
 from checkpointd.cluster.membership import Membership
@@ -352,7 +352,7 @@ def test_drain_for_shutdown_needs_shutdown_and_keeps_operator_drain(
         return cluster.store.read().hosts[cluster.gamma.host.id].drain
 
     assert drain_after("drain --shutdown") is None
-    monkeypatch.setattr(drain, "is_shutting_down", lambda: True)
+    monkeypatch.setattr("checkpointd.cluster.services.is_shutting_down", lambda: True)
     assert drain_after("drain --shutdown") is Drain.SHUTDOWN
     assert drain_after("drain gamma") is Drain.OPERATOR
     assert drain_after("drain --shutdown") is Drain.OPERATOR
@@ -387,7 +387,7 @@ def test_commands_when_frozen_or_without_etcd_change_nothing(
 
 
 def test_commands_outside_cluster_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(drain, "is_shutting_down", lambda: True)
+    monkeypatch.setattr("checkpointd.cluster.services.is_shutting_down", lambda: True)
     lines = ("protect web", "unprotect web", "start web", "drain alpha", "undrain alpha", "drain --shutdown")
     assert [main.main([*line.split(), "--state-dir", str(tmp_path)]) for line in lines] == [2, 2, 2, 2, 2, 0]
 

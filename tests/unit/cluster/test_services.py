@@ -33,7 +33,7 @@ kill) [ -L "$link" ] || {{ echo "Failed to kill unit $unit: No main process to k
 esac""",
     )
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    return SystemdServices(tmp_path / "run")
+    return SystemdServices(tmp_path / "run", ChildServices(tmp_path / "children", tmp_path, list))
 
 
 @pytest.mark.parametrize(
@@ -81,6 +81,19 @@ def test_failure_of_systemctl_is_reported(services: SystemdServices, tmp_path: P
     script(tmp_path / "systemctl", 'echo "Failed to start $3: Unit $3 is masked." >&2; exit 1')
     with pytest.raises(DaemonError, match="is masked"):
         services.start(SECONDARY, {})
+
+
+def test_start_while_host_shuts_down_runs_a_child(
+    services: SystemdServices, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusal = "Failed to start $3: Transaction for $3/start is destructive (tmp.mount has 'stop' job queued)."
+    script(tmp_path / "systemctl", f'[ $1 = start ] && echo "{refusal}" >&2 || echo stopping; exit 1')
+    monkeypatch.setattr("checkpointd.cluster.services.module_command", lambda *_: ["sleep", "600"])
+    services.start(PRIMARY, {})
+    assert services.exists(PRIMARY)
+    services.kill(PRIMARY)
+    assert not services.exists(PRIMARY)
+    assert f"{PRIMARY.name}.log" in services.last_error(PRIMARY)
 
 
 def test_last_error_is_the_daemons_message(services: SystemdServices, tmp_path: Path) -> None:
