@@ -31,6 +31,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     parsed = options.load(AgentOptions, args)
-    from checkpointd.cluster.main import run_agent  # imported late, because --help does not need prometheus_client
+    from checkpointd.cluster.agent.main import (
+        run_agent,  # imported late, because --help does not need prometheus_client
+    )
 
     return run_agent(parsed)

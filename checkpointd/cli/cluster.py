@@ -10,8 +10,10 @@ from typing import Final
 
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
-from checkpointd.cluster import etcd, hosts, recovery, rpc, services
-from checkpointd.cluster.client import ClusterClient
+from checkpointd.cluster import etcd, rpc
+from checkpointd.cluster.commands import hosts, recovery
+from checkpointd.cluster.commands.client import ClusterClient
+from checkpointd.cluster.local import services
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE
@@ -124,7 +126,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _certificates(args: argparse.Namespace) -> int:
-    from checkpointd.cluster import bundles  # imported late, because only this command needs cryptography
+    from checkpointd.cluster.commands import bundles  # imported late, because only this command needs cryptography
 
     machines = [bundles.Machine.parse(text) for text in args.machines]
     written = bundles.write(args.out, machines)

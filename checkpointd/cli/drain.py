@@ -31,7 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from checkpointd.cluster import services
+    from checkpointd.cluster.local import services
     from checkpointd.cluster.membership import Membership
 
     if args.shutdown:  # systemd also runs ExecStop when only the agent is restarted

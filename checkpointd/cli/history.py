@@ -59,7 +59,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _show_cluster(args: argparse.Namespace, membership: Membership, local: Sequence[StateChange]) -> None:
-    from checkpointd.cluster.client import ClusterClient  # imported late, because only a member needs the etcd client
+    from checkpointd.cluster.commands.client import (
+        ClusterClient,  # imported late, because only a member needs the etcd client
+    )
 
     with ClusterClient(membership) as client:
         remote = client.history([host for host in client.hosts() if host.id != membership.host], args.guest)

@@ -315,9 +315,8 @@ class _GuestView:
                 return GuestState.UNPROTECTED, status.not_ready
         if self._spec.move_to == self.record.standby and self._obstacle("") is None:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
-        return GuestState.PROTECTED, owner.problem if self._obstacle(
-            ""
-        ) is None else None  # such as a failed switchover
+        # The owner's problem may be a failed switchover. A lost quorum is shown once, for the whole cluster.
+        return GuestState.PROTECTED, None if self._obstacle("") else owner.problem
 
     def _pending(self, code: str, message: str) -> _Verdict:
         """Return the verdict for a guest that serves no client until a swap has succeeded."""

@@ -86,7 +86,7 @@ class DaemonOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentOptions(DaemonOptions):
-    """Options of the agent. It starts the daemons with the options of their own tables."""
+    """Options of the agent. It starts the daemons with the options in [primary] and [secondary]."""
 
     role: ClassVar[str] = "agent"
     first: ClassVar[tuple[str, ...]] = ("metrics", "config")

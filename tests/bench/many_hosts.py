@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 from checkpointd.bench.engine import BenchError
 from checkpointd.bench.results import Goal, Measurement, Spread
 from checkpointd.bench.runner import Size
-from checkpointd.cluster import actions as a
-from checkpointd.cluster.reconciler import Reconciler
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,

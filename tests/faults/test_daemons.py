@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from checkpointd.admin.daemons import blocked_guests
-from checkpointd.cluster.metrics import AgentMetrics
+from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.demo.proof import prove_guest, prove_image

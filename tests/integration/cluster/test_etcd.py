@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.cluster import certificates, etcd
+from checkpointd.cluster import etcd
+from checkpointd.cluster.commands import certificates
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.demo.etcd import EtcdCluster

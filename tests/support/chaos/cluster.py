@@ -140,11 +140,11 @@ class Cluster(Closing):
         began = time.monotonic()
         while True:
             code, text = self.hosts[0].call("status", "status")
-            silent = [guest.name for guest in self.guests if guest.client.last_reply < began]
-            if code == 0 and not silent:
+            unanswered = [guest.name for guest in self.guests if guest.client.last_reply < began]
+            if code == 0 and not unanswered:
                 return []
             if time.monotonic() > began + SETTLE_LIMIT:
-                return [f"not recovered within {SETTLE_LIMIT:g} s; no reply from {silent}:\n{text}"]
+                return [f"not recovered within {SETTLE_LIMIT:g} s; no reply from {unanswered}:\n{text}"]
             time.sleep(1)
 
     def collect_boots(self, host: Machine) -> None:

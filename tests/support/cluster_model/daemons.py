@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from checkpointd.cluster import actions as a
+from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import EngineReport, EngineState, ReplicaReport, ReplicaState
 from checkpointd.ha import arbiter
 from checkpointd.ha.ownership import FailoverPhase, Lineage, VolumeContent

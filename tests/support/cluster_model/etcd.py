@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.cluster import actions as a
+from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.schema import ClusterState, Guest
 from tests.support.cluster_model.simulation import LATENCY, UUID
 

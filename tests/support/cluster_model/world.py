@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.cluster import actions as a
-from checkpointd.cluster.reconciler import Reconciler
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec
 from checkpointd.ha.arbiter import RefusalCode
@@ -114,7 +114,7 @@ class World(Simulation):
 
 
 class ModelHost(HostState):
-    """A host's processes, and what cluster/local_host.py does for its agent."""
+    """A host's processes, and what cluster/local/local_host.py does for its agent."""
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)

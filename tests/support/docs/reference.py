@@ -13,7 +13,7 @@ from checkpointd.admin import daemons
 from checkpointd.cli import history as history_command
 from checkpointd.cli.main import exit_codes
 from checkpointd.cluster import summary
-from checkpointd.cluster.metrics import AgentMetrics
+from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import options, registry, status
 from checkpointd.daemon.config import AgentOptions, CommonOptions, DaemonOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.history import StateChange

@@ -6,7 +6,7 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd.cluster import actions as a
+from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,

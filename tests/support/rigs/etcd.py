@@ -7,7 +7,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from checkpointd.cluster import certificates, etcd, store
+from checkpointd.cluster import etcd, store
+from checkpointd.cluster.commands import certificates
 from checkpointd.cluster.membership import CLIENT_FILES, Membership
 from checkpointd.cluster.schema import Guest, GuestSpec, Host, Identity
 from checkpointd.demo.etcd import EtcdCluster, Member

@@ -101,14 +101,11 @@ def etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
 def checkpointd(host: Machine, arguments: str) -> None:
     """Run a command that must succeed, and log it with its output."""
     began = time.monotonic()
-    result = host.ssh(f"checkpointd {arguments}", timeout=PROTECT_LIMIT + 60)
+    # The daemons saturate the emulated processor. At the default priority, a command would take minutes to start.
+    result = host.ssh(f"nice -n -18 checkpointd {arguments}", timeout=PROTECT_LIMIT + 60)
     sys.stdout.write(
         f"{host.name}# checkpointd {arguments} ({time.monotonic() - began:.0f} s)\n{result.out}{result.err}"
     )
-
-
-def wait_protected(host: Machine) -> None:
-    checkpointd(host, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
 
 
 def wait_commits(tellers: Sequence[Teller]) -> None:
@@ -143,13 +140,12 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
         for target in (b, a):  # commands run on the standby, whose emulated processor is less busy
             checkpointd(target, f"switchover {name} --timeout {PROTECT_LIMIT:.0f}s")
             wait_commits(tellers)
-            wait_protected(target)
             assert "p" not in (rig.state(target, name) or "p"), f"the guest does not run on host {target.name}"
 
         a.pull_plug()
         wait_commits(tellers)
         power_on(a)
-        wait_protected(b)
+        checkpointd(b, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
         wait_commits(tellers)
 
         b.pull_plug()

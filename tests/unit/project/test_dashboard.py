@@ -16,7 +16,7 @@ from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from checkpointd.cluster.metrics import AgentMetrics
+from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState

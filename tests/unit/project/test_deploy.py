@@ -7,7 +7,7 @@ import re
 import pytest
 
 from checkpointd.cli.main import exit_codes
-from checkpointd.cluster.metrics import AgentMetrics
+from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import config, options
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.primary.machine import PrimaryState

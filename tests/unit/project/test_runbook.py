@@ -53,7 +53,7 @@ def test_every_code_of_state_machines_and_start_gate_has_section() -> None:
 
 
 def test_every_code_of_cluster_summary_and_reconciler_has_section() -> None:
-    text = "".join((ROOT / "checkpointd/cluster" / name).read_text() for name in ("summary.py", "problems.py"))
+    text = "".join((ROOT / "checkpointd/cluster" / name).read_text() for name in ("summary.py", "machine/problems.py"))
     assert set(re.findall(r'(?:Problem|_pending)\(\s*"([\w-]+)"', text)) <= covered()
 
 

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from checkpointd.cluster import actions as a
-from checkpointd.cluster import local_host
-from checkpointd.cluster.local_host import LocalHost
+from checkpointd.cluster.local import local_host
+from checkpointd.cluster.local.local_host import LocalHost
+from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.cluster_record import Cause, ClusterRecord

@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from checkpointd.cluster import actions as a
-from checkpointd.cluster import agent, etcd, problems, store
-from checkpointd.cluster.agent import Agent
-from checkpointd.cluster.metrics import AgentMetrics
-from checkpointd.cluster.peer import digest
+from checkpointd.cluster import etcd, store
+from checkpointd.cluster.agent import driver
+from checkpointd.cluster.agent.driver import Agent
+from checkpointd.cluster.agent.metrics import AgentMetrics
+from checkpointd.cluster.agent.peer import digest
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine import problems
 from checkpointd.cluster.reports import DomainState, EngineState, HostReport
 from checkpointd.cluster.rpc import RpcClient
 from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
@@ -147,7 +149,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 
 @pytest.fixture
 def cluster(server: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr(agent, "POLL_INTERVAL", 3600.0)
+    monkeypatch.setattr(driver, "POLL_INTERVAL", 3600.0)
     clear(server)
     with ExitStack() as stack:
         yield Cluster(server, tmp_path, stack)

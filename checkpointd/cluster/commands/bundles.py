@@ -18,9 +18,9 @@ from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.cluster import certificates
+from checkpointd.cluster.commands import certificates
+from checkpointd.cluster.commands.hosts import check_name
 from checkpointd.cluster.etcd import CLIENT_PORT
-from checkpointd.cluster.hosts import check_name
 from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
 from checkpointd.util import atomic
 from checkpointd.util.errors import UsageError
@@ -123,6 +123,6 @@ def _bundle(
         "member.crt": member.certificate,
         "member.key": member.key,
         "etcd.env": "".join(f"ETCD_{name}={value}\n" for name, value in settings.items()).encode(),
-        SCRIPT: resources.files("checkpointd.cluster").joinpath(f"{SCRIPT}.sh").read_bytes(),
+        SCRIPT: resources.files("checkpointd.cluster.commands").joinpath(f"{SCRIPT}.sh").read_bytes(),
         **({BOOTSTRAP_FILE: f"{token}\n".encode()} if token else {}),
     }

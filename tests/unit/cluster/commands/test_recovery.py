@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.cluster import recovery
-from checkpointd.cluster.recovery import Evidence, GuestPlan
+from checkpointd.cluster.commands import recovery
+from checkpointd.cluster.commands.recovery import Evidence, GuestPlan
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, Desired, Guest, Host
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.admin import ownership_commands, ownership_overrides
 from checkpointd.cluster import rpc
-from checkpointd.cluster.client import ClusterClient
+from checkpointd.cluster.commands.client import ClusterClient
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import ReplicaState

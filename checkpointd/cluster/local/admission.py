@@ -10,7 +10,7 @@ import shlex
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd.cluster import volumes
+from checkpointd.cluster.local import volumes
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.hypervisor.base import PAGE_SIZE
@@ -83,7 +83,7 @@ def prepare(
         if problem := records.load(info.uuid).conflict:
             return problem
         if hypervisor.name == "xen":
-            from checkpointd.cluster import compatibility  # only on a Xen host
+            from checkpointd.cluster.local import compatibility  # only on a Xen host
 
             if problem := compatibility.check(info):
                 return problem

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState
 
 if TYPE_CHECKING:
-    from checkpointd.cluster.actions import View
+    from checkpointd.cluster.machine.actions import View
     from checkpointd.cluster.reports import HostReport
     from checkpointd.cluster.schema import GuestSpec, Host
     from checkpointd.ha.cluster_record import HostId

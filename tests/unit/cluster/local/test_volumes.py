@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.block import allocation
-from checkpointd.cluster import volumes
+from checkpointd.cluster.local import volumes
 from checkpointd.ha.ownership import Lineage, Side, VolumeContent
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor

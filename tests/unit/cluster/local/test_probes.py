@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from checkpointd.cluster.probes import Probes
+from checkpointd.cluster.local.probes import Probes
 from tests.support.processes import TIMEOUT
 
 

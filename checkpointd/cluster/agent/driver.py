@@ -17,15 +17,15 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.cluster import actions as a
-from checkpointd.cluster.etcd_cache import EtcdCache
-from checkpointd.cluster.events import EventLog
+from checkpointd.cluster.agent.etcd_cache import EtcdCache
+from checkpointd.cluster.agent.events import EventLog
+from checkpointd.cluster.agent.peer import Peer, digest
+from checkpointd.cluster.agent.poller import Poller
+from checkpointd.cluster.agent.requests import Requests
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.peer import Peer, digest
-from checkpointd.cluster.poller import Poller
-from checkpointd.cluster.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport
-from checkpointd.cluster.requests import Requests
 from checkpointd.cluster.rpc import RpcClient, RpcServer
 from checkpointd.cluster.schema import Drain
 from checkpointd.cluster.summary import EtcdSummary, summarize
@@ -40,8 +40,8 @@ from checkpointd.wire.keys import KeyStore
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from checkpointd.cluster.local_host import LocalHost
-    from checkpointd.cluster.metrics import AgentMetrics
+    from checkpointd.cluster.agent.metrics import AgentMetrics
+    from checkpointd.cluster.local.local_host import LocalHost
     from checkpointd.cluster.schema import ClusterState, Host
     from checkpointd.cluster.store import ClusterStore
     from checkpointd.cluster.summary import ClusterSummary

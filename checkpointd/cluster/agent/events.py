@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, assert_never
 
-from checkpointd.cluster import actions as a
+from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import StateChange
 from checkpointd.ha.cluster_record import Cause

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from checkpointd.cluster import actions, reconciler
+from checkpointd.cluster.machine import actions, reconciler
 from checkpointd.cluster.reports import DomainState, EngineState, ReplicaState
 from checkpointd.cluster.schema import Desired, Drain
 from checkpointd.ha import arbiter

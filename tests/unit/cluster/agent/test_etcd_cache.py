@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from checkpointd.cluster.actions import Swap, UpdateSpec
-from checkpointd.cluster.etcd_cache import EtcdCache
+from checkpointd.cluster.agent.etcd_cache import EtcdCache
+from checkpointd.cluster.machine.actions import Swap, UpdateSpec
 from checkpointd.cluster.schema import ClusterState, Desired, Guest
 from tests.support.rigs.etcd import example_guest, example_host
 

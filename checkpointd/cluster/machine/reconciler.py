@@ -15,9 +15,9 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.cluster import actions as a
-from checkpointd.cluster import problems
-from checkpointd.cluster.placement import NO_REPORT, Placement
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.reports import DomainState, EngineState, ReplicaState
 from checkpointd.cluster.schema import Desired, Drain
 from checkpointd.ha.cluster_record import Cause

@@ -13,10 +13,12 @@ from typing import Any
 import pytest
 
 from checkpointd.cli import main
-from checkpointd.cluster import client, operations, problems, store
+from checkpointd.cluster import store
+from checkpointd.cluster.commands import client, operations
 from checkpointd.cluster.etcd import put
+from checkpointd.cluster.local.pair_state import pair_state
+from checkpointd.cluster.machine import problems
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.pair_state import pair_state
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,

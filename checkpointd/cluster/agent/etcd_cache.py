@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd.cluster.actions import Swap, UpdateSpec
+from checkpointd.cluster.machine.actions import Swap, UpdateSpec
 
 if TYPE_CHECKING:
     from checkpointd.cluster.schema import ClusterState, GuestSpec

@@ -9,8 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.admin.daemons import blocked_guests
+from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.metrics import AgentMetrics, metrics_of_host
 from checkpointd.daemon import logs, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.history import HistoryWriter
@@ -19,7 +19,7 @@ from checkpointd.ha.store import DaemonLock
 from checkpointd.util.errors import ClusterError
 
 if TYPE_CHECKING:
-    from checkpointd.cluster.agent import Agent
+    from checkpointd.cluster.agent.driver import Agent
     from checkpointd.cluster.schema import ClusterState
     from checkpointd.cluster.store import ClusterStore
     from checkpointd.daemon.config import AgentOptions
@@ -90,8 +90,8 @@ class _Process:
     def _run_member(self, membership: Membership) -> None:
         # Imported late, because a pair may not have the etcd client.
         from checkpointd.cluster import etcd
-        from checkpointd.cluster.agent import Agent, removed_message
-        from checkpointd.cluster.local_host import LocalHost
+        from checkpointd.cluster.agent.driver import Agent, removed_message
+        from checkpointd.cluster.local.local_host import LocalHost
         from checkpointd.cluster.store import ClusterStore
 
         options, stack = self._options, self._stack

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
-from checkpointd.cluster import placement, problems
-from checkpointd.cluster.actions import View
-from checkpointd.cluster.client import UNCHANGED
-from checkpointd.cluster.pair_state import PairState
+from checkpointd.cluster.commands.client import UNCHANGED
+from checkpointd.cluster.local.pair_state import PairState
+from checkpointd.cluster.machine import placement, problems
+from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.reports import DomainState
 from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec
 from checkpointd.cluster.summary import GuestState
@@ -38,7 +38,7 @@ from checkpointd.util.problem import Problem
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.cluster.client import ClusterClient, Survey
+    from checkpointd.cluster.commands.client import ClusterClient, Survey
     from checkpointd.cluster.schema import Host
 
 POLL: Final = 0.2  # s between two surveys of a waiting command

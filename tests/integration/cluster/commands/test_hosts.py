@@ -10,7 +10,8 @@ import pytest
 
 from checkpointd.cli import cluster as command
 from checkpointd.cli.main import main
-from checkpointd.cluster import certificates, etcd, hosts, store
+from checkpointd.cluster import etcd, store
+from checkpointd.cluster.commands import certificates, hosts
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain, Host
 from checkpointd.daemon import paths

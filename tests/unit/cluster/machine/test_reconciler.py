@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from checkpointd.cluster import actions as a
-from checkpointd.cluster import placement
-from checkpointd.cluster import reconciler as r
-from checkpointd.cluster.reconciler import SECOND, Reconciler
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine import placement
+from checkpointd.cluster.machine import reconciler as r
+from checkpointd.cluster.machine.reconciler import SECOND, Reconciler
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,

@@ -6,8 +6,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.cluster.pair_state import PairState, pair_state
-from checkpointd.cluster.probes import Probes
+from checkpointd.cluster.local.pair_state import PairState, pair_state
+from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.schema import GuestSpec, Host
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
@@ -17,7 +17,7 @@ from checkpointd.util.errors import CheckpointdError, StateError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.cluster.local_host import LocalHost
+    from checkpointd.cluster.local.local_host import LocalHost
     from checkpointd.cluster.schema import ClusterState
     from checkpointd.daemon.config import AgentOptions
     from checkpointd.util.domain_info import DomainInfo

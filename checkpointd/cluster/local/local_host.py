@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import checkpointd
 from checkpointd.admin.switchover import hand_over
-from checkpointd.cluster import actions as a
-from checkpointd.cluster import volumes
-from checkpointd.cluster.probes import Probes
+from checkpointd.cluster.local import volumes
+from checkpointd.cluster.local.probes import Probes
+from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
+from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -27,7 +28,6 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
-from checkpointd.cluster.services import SECONDARY, Service, choose_services, kill_process, variables
 from checkpointd.daemon import options, paths, registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
@@ -286,7 +286,7 @@ class LocalHost:
         info = self.hypervisor.find(domid=domain.domid, uuid=domain.uuid)
         if self.hypervisor.name != "xen":
             return info
-        from checkpointd.cluster import compatibility  # only on a Xen host
+        from checkpointd.cluster.local import compatibility  # only on a Xen host
 
         return compatibility.with_requirements(info)
 
@@ -547,7 +547,7 @@ class LocalHost:
         """Check that this host can be the standby of a guest that runs on `owner`, and provide its volumes. Returns the
         refusal, after which nothing has changed. `overwrite`: see volumes.provided().
         """
-        from checkpointd.cluster import admission  # imported late, because an idle agent does not need it
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
         info = spec.info
         try:
@@ -588,7 +588,7 @@ class LocalHost:
         """Return the description of a local guest, by its name, domain ID or UUID. Raises NoSuchDomainError, and
         UnsupportedGuestError or DomainBusyError if the guest is not in the cluster yet and cannot join it.
         """
-        from checkpointd.cluster import admission  # imported late, because an idle agent does not need it
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
 
         domains = [guest.info for guest in self.hypervisor.guests().values() if guest.info]
         found = selector.select(name, domains)

@@ -6,7 +6,7 @@ import hashlib
 import json
 from typing import TYPE_CHECKING
 
-from checkpointd.cluster.poller import Poller
+from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.reports import HostReport
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError

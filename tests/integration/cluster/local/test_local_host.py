@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.cluster import actions as a
-from checkpointd.cluster import admission
-from checkpointd.cluster.local_host import LocalHost
+from checkpointd.cluster.local import admission
+from checkpointd.cluster.local.local_host import LocalHost
+from checkpointd.cluster.local.services import SECONDARY, stop_secondary
+from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
-from checkpointd.cluster.services import SECONDARY, stop_secondary
 from checkpointd.daemon import registry
 from checkpointd.demo.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord

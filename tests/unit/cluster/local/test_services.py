@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.cluster.services import SECONDARY, ChildServices, Service, SystemdServices, choose_services
+from checkpointd.cluster.local.services import SECONDARY, ChildServices, Service, SystemdServices, choose_services
 from checkpointd.util.errors import DaemonError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script

@@ -1,0 +1,1 @@
+"""What the agent observes and does on its own host."""
