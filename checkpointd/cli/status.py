@@ -148,7 +148,7 @@ def _run_on_member(args: argparse.Namespace, client: ClusterClient) -> int:
         return last[0].protected
 
     last: list[MemberStatus] = []
-    timed_out = args.wait and not _wait_until(protected, args.timeout)
+    timed_out = args.wait and not _wait_until(protected, args.timeout, WAIT_POLL * client.factor)
     if args.watch and not timed_out:
         _watch(lambda height: _clip(query().page(time.time()), height))
         return 0
@@ -224,13 +224,13 @@ def _clip(lines: list[str], height: int) -> list[str]:
     return [*lines[: height - 2], f"{len(lines) - height + 2} more lines: see `checkpointd status`"]
 
 
-def _wait_until(protected: Callable[[], bool], timeout: int | None) -> bool:
-    """Return False if `timeout` (ns) expires. Daemons and guests may appear during the wait."""
+def _wait_until(protected: Callable[[], bool], timeout: int | None, poll: float = WAIT_POLL) -> bool:
+    """Return False if `timeout` (ns) expires. `poll` is in s. Daemons and guests may appear during the wait."""
     deadline = None if timeout is None else time.monotonic() + timeout / SECOND
     while not protected():
         if deadline is not None and time.monotonic() >= deadline:
             return False
-        time.sleep(WAIT_POLL)
+        time.sleep(poll)
     return True
 
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from checkpointd.cluster.commands.client import ClusterClient, Survey
     from checkpointd.cluster.schema import Host
 
-POLL: Final = 0.2  # s between two surveys of a waiting command
+POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
 # s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a
 # problem from before the command takes as long to disappear.
 PATIENCE: Final = 10.0
@@ -110,7 +110,7 @@ class Operations:
             if enough or self._has_lasted("secondaries", True):
                 return survey
             self._output.progress("Waiting for the secondaries to start.")
-            time.sleep(POLL)
+            time.sleep(POLL * self._client.factor)
 
     def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, *, overwrite: bool) -> str:
         owner, info = self._locate(survey, name)
@@ -469,7 +469,7 @@ class Operations:
                     f"Timed out after {format_duration(self._timeout)}. {incomplete}. The agents continue. See "
                     "`checkpointd status`."
                 )
-            time.sleep(POLL)
+            time.sleep(POLL * self._client.factor)
 
     def _is_stuck(self, survey: Survey, uuid: str) -> bool:
         """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""

@@ -41,7 +41,7 @@ START_TIMEOUT = BIND_TIMEOUT + 10.0
 DISCARD_TIMEOUT = 5.0  # seconds for the idle waiting process to exit
 # Codecs to preload. Python loads them on first use, and its library may have been removed by the time of a failover.
 CODECS = ("ascii", "idna")
-START_CHECK_TIMEOUT = 10.0  # seconds; starting an interpreter and loading all modules takes a third of a second
+START_CHECK_TIMEOUT = 20.0  # s, as for xl; starting an interpreter and loading all modules takes a third of a second
 
 
 def _command(config: Message) -> tuple[str, ...]:

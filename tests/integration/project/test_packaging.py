@@ -101,7 +101,9 @@ def check_contents(wheel: Path) -> None:
         "checkpointd/_xen.abi3.so",
         "checkpointd/_bench.abi3.so",
     }
-    assert {name for name in names if not name.endswith((".py", ".pyi", ".so", "py.typed", "runbook.md"))} == set()
+    assert {
+        name for name in names if not name.endswith((".py", ".pyi", ".so", "py.typed", "runbook.md", "setup-etcd.sh"))
+    } == set()
     assert {name for name in names if not name.startswith("checkpointd/")} == set()
     assert {name for name in names if "/csrc/" in name} == set()
 

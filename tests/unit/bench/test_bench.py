@@ -23,7 +23,7 @@ from checkpointd.cli.main import main
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, XenDomainOps
 from checkpointd.util.errors import UsageError
 from tests.bench import plots
-from tests.bench.__main__ import NAMES
+from tests.bench.__main__ import CLUSTER_NAMES, NAMES
 from tests.bench.__main__ import main as developer_bench
 from tests.bench.embedded_guest import DOMID, BenchGuest
 from tests.bench.null_domain import NullDomain
@@ -101,7 +101,10 @@ def test_plain_copies_copy_the_requested_pages() -> None:
         assert (guest(40), guest(1), guest(5)) == (before[7], before[8], before[5])
 
 
-@pytest.mark.parametrize("name", NAMES)
+# The cluster's scenarios start dozens of processes even at their smallest size.
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.campaign] * (name in CLUSTER_NAMES)) for name in NAMES]
+)
 def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     if name == "network" and (why := skip_reason()):
         pytest.skip(why)

@@ -201,6 +201,7 @@ def test_every_state_is_classified() -> None:
     assert known - PROTECTED_STATES - NOT_EXPECTED == {
         *("connecting", "syncing", "disconnected", "invalidating", "unprotected", "handed-over"),
         *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted"),
+        *("peer-lost", "claiming", "claimed"),
     }
 
 

@@ -251,9 +251,9 @@ def test_encode_free_text_is_reduced_to_one_bounded_line() -> None:
     lost = EngineLost(INFO.uuid, GuestCondition.STRANDED, "no\nmemory")
     parts = encode(lost, session=1, term=0)
     assert decode(parts, channel(parts))[1] == replace(lost, detail="no memory")
-    checked = replace(CHECK_REPLY, fence_detail="the command " + 300 * "x" + "\n")
+    checked = replace(CHECK_REPLY, fence_detail="the command " + 600 * "x" + "\n")
     parts = encode(checked, session=1, term=0)
-    assert decode(parts, channel(parts))[1] == replace(checked, fence_detail=checked.fence_detail[:256])
+    assert decode(parts, channel(parts))[1] == replace(checked, fence_detail=checked.fence_detail[:512])
     for name, sent in (("web\nserver", "web server"), ("é" * 300, "é" * 256), ("\udcff\0", "")):
         hello = replace(HELLO, info=replace(INFO, name=name))
         parts = encode(hello, session=SESSION, term=TERM)
