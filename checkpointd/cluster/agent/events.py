@@ -57,7 +57,7 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
         case a.ResumeGuest():
             text = "resuming its domain"
         case a.Claim(term=term):
-            text = f"claiming it, because the owner of term {term} is unreachable"
+            text = f"claiming it from the unreachable owner of term {term}"
         case a.Promote(record=record):
             text = f"starting it from its replica in term {record.term}"
         case a.CancelPromotion():
