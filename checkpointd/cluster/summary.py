@@ -178,7 +178,9 @@ def host_name(state: ClusterState, host: HostId) -> str:
 
 
 def sync_progress(primary: PrimaryStatus) -> str:
-    """Format the progress of a full sync: ``disks 40%, memory 0%``."""
+    """Format the progress of a full sync: ``disks 40%, memory 0%``. Empty until the sync has started."""
+    if primary.state == "connecting":
+        return ""
     parts = []
     if (disks := primary.disks) and disks.bytes:
         parts.append(f"disks {100 * (disks.bytes - disks.out_of_sync_bytes) // disks.bytes}%")

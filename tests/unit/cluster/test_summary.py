@@ -193,3 +193,10 @@ def test_heading_with_many_hosts_wraps() -> None:
     lines = cluster_status.heading(summarize(ClusterState(hosts={each.id: each for each in hosts}), {}, QUORUM))
     assert max(map(len, lines)) <= WIDTH
     assert " ".join(lines).count(": down, drained") == 16
+
+
+def test_page_before_sync_has_started_shows_no_progress() -> None:
+    """Until the disks are compared, no region counts as out of sync."""
+    status = replace(primary(ram_pages=1000, disks=PrimaryDiskStatus(bytes=100)), state="connecting")
+    cluster = summary(engine(EngineState.SYNCING), statuses=(status,))
+    assert cluster_status.page(cluster)[2].endswith("Copying to beta.")
