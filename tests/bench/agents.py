@@ -49,7 +49,7 @@ _AGENT = """
 import sys
 from pathlib import Path
 from checkpointd.cli.main import main
-from checkpointd.cluster import local_host
+from checkpointd.cluster.local import local_host
 from tests.support.fakes.local_host import FakeLocalHost
 
 local_host.LocalHost = lambda host, **_: FakeLocalHost(host.id, lambda: Path(sys.argv[1]).read_text().split())

@@ -310,6 +310,9 @@ class Operations:
         survey = self._begin()
         uuid = self._select(survey, guest)
         target = survey.host(to) if to else None
+        while self._may_become_protected(survey, uuid):
+            time.sleep(POLL * self._client.factor)
+            survey = self._begin()
         before, spec, record = survey.guest(uuid), survey.state.guests[uuid].spec, survey.state.guests[uuid].record
         if before.state is not GuestState.PROTECTED or record.standby is None:
             raise ProtectionLostError(
@@ -332,6 +335,14 @@ class Operations:
             self._output.progress(f"{spec.name}: {now.detail.message if now.detail else 'Preparing the switchover.'}")
         self._output.line(f"{spec.name} now runs on {target.name}{self._pause_of(target, uuid)}.")
         self._report_protection(uuid)
+
+    def _may_become_protected(self, survey: Survey, uuid: str) -> bool:
+        """Return whether to wait for a guest that has a standby and is not protected. On a busy host, one late
+        checkpoint causes that for a moment.
+        """
+        guest = survey.guest(uuid)
+        is_late = guest.standby is not None and guest.state in (GuestState.SYNCING, GuestState.UNPROTECTED)
+        return is_late and not self._has_lasted("late checkpoint", True)
 
     def drain(self, name: str) -> None:
         """Move the guests and replicas of a host to the others, and wait until it has none."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -103,7 +104,8 @@ class FakeAgent:
         stored = None if desired is Desired.UNMANAGED else StoredRecord(self.host.id, record)
         report = GuestReport(stored=stored, has_volumes=self.has_volumes)
         if record.owner == self.host.id and desired is not Desired.STOPPED:
-            engine = EngineReport(state=EngineState.PROTECTED, term=record.term) if record.standby else None
+            state = EngineState.SYNCING if self.cluster.monotonic() < self.cluster.late_until else EngineState.PROTECTED
+            engine = EngineReport(state=state, term=record.term) if record.standby else None
             return replace(report, domain=DomainState.RUNNING, engine=engine, problem=self.cluster.problem)
         if record.standby == self.host.id:
             return replace(report, replica=ReplicaReport(state=ReplicaState.STANDBY, term=record.term))
@@ -118,6 +120,7 @@ class FakeCluster:
     ) -> None:
         self.state = ClusterState()  # as the agents have last read it
         self.problem: Problem | None = None  # while it is set, the agents report it, and take no step
+        self.late_until = 0.0  # until this time the engine's checkpoint is overdue
         self._now, self._capsys = 0.0, capsys
         self.agents = [FakeAgent(self, name, directory) for name in ("alpha", "beta", "gamma")]
         self.alpha, self.beta, self.gamma = self.agents
@@ -324,6 +327,14 @@ def test_switchover_moves_guest_and_waits_for_protection(protected: FakeCluster)
     )
 
 
+def test_switchover_waits_for_a_late_checkpoint_but_not_for_a_long_sync(protected: FakeCluster) -> None:
+    protected.late_until = math.inf
+    protected.refuses("switchover web", 14, "only a protected guest can move")
+    protected.late_until = protected.monotonic() + 1
+    code, output = protected.run("switchover web")
+    assert (code, "web now runs on beta" in output) == (0, True), output
+
+
 def test_switchover_that_fails_prints_reason(protected: FakeCluster) -> None:
     protected.problem = problems.switchover_failed(problems.NOT_TAKEN_OVER)
     code, output = protected.run("switchover web")
@@ -354,7 +365,7 @@ def test_drain_for_shutdown_needs_shutdown_and_keeps_operator_drain(
         return cluster.store.read().hosts[cluster.gamma.host.id].drain
 
     assert drain_after("drain --shutdown") is None
-    monkeypatch.setattr("checkpointd.cluster.services.is_shutting_down", lambda: True)
+    monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
     assert drain_after("drain --shutdown") is Drain.SHUTDOWN
     assert drain_after("drain gamma") is Drain.OPERATOR
     assert drain_after("drain --shutdown") is Drain.OPERATOR
@@ -389,7 +400,7 @@ def test_commands_when_frozen_or_without_etcd_change_nothing(
 
 
 def test_commands_outside_cluster_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("checkpointd.cluster.services.is_shutting_down", lambda: True)
+    monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
     lines = ("protect web", "unprotect web", "start web", "drain alpha", "undrain alpha", "drain --shutdown")
     assert [main.main([*line.split(), "--state-dir", str(tmp_path)]) for line in lines] == [2, 2, 2, 2, 2, 0]
 

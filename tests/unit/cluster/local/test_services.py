@@ -88,7 +88,7 @@ def test_start_while_host_shuts_down_runs_a_child(
 ) -> None:
     refusal = "Failed to start $3: Transaction for $3/start is destructive (tmp.mount has 'stop' job queued)."
     script(tmp_path / "systemctl", f'[ $1 = start ] && echo "{refusal}" >&2 || echo stopping; exit 1')
-    monkeypatch.setattr("checkpointd.cluster.services.module_command", lambda *_: ["sleep", "600"])
+    monkeypatch.setattr("checkpointd.cluster.local.services.module_command", lambda *_: ["sleep", "600"])
     services.start(PRIMARY, {})
     assert services.exists(PRIMARY)
     services.kill(PRIMARY)
