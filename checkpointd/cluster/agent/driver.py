@@ -270,7 +270,7 @@ class Agent(Closing):
         for uuid, guest in observed.guests.items():
             # Before the first read, `quorum` is False without any fault.
             problem = guest.problem or (self._reconciler.problem(uuid) if self._read_began else None)
-            if self._read_began:  # until the first read has completed, every guest lacks a quorum
+            if self._read_began:  # before the first read, "no quorum" would be a false alarm
                 self._events.problem(self._cache.state, uuid, problem)
             if problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem)
