@@ -6,6 +6,7 @@ import logging
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import native
@@ -31,6 +32,7 @@ from checkpointd.util.errors import (
     KeyFileError,
     NoSuchDomainError,
     StateError,
+    UnsupportedGuestError,
     UsageError,
 )
 from checkpointd.util.problem import Problem
@@ -76,10 +78,13 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         stop = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT))
         info = _find(hypervisor, options, lambda: stop.requested)
+        if options.mode == "colo" and (problem := hypervisor.check_colo(info)):
+            raise UnsupportedGuestError(f"Cannot protect domain {info.domid} ({info.name}) in COLO mode. {problem}")
         stack.enter_context(lock_guest(options.state_dir, info))
         records = hypervisor.records(options.state_dir)
         first = records.load(info.uuid)
         options = managed.engine_options(options, first, info.name)
+        options = _inherit_mode(options, hypervisor, info, records)
         context = new_context()
         stack.callback(context.term)
         unprotected = None
@@ -124,6 +129,26 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                     info.name,
                 )
                 return status.exit_code
+
+
+def _inherit_mode(
+    options: PrimaryOptions, hypervisor: Hypervisor, info: DomainInfo, records: OwnershipStore
+) -> PrimaryOptions:
+    """Return the options with the mode that a guest of a pair had on its other host, unless --mode replaces that mode
+    for good. Raises StateError.
+    """
+    record = records.load(info.uuid)
+    if not record.colo or record.cluster:
+        return options
+    if options.mode is not None:
+        records.update(info.uuid, lambda old: replace(old, colo=False))
+        return options
+    inherited = replace(options, mode="colo")
+    if obstacle := next((why for _, why in inherited.contradictions()), None) or hypervisor.check_colo(info):
+        log.warning("The guest was in COLO mode on its other host, but is protected in Remus mode here: %s", obstacle)
+        return options
+    log.info("The guest keeps COLO mode from its other host. To change that, restart with --mode remus.")
+    return inherited
 
 
 def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:
@@ -258,6 +283,7 @@ def _protect(
     from checkpointd.primary.service import PrimaryService
     from checkpointd.wire.bulk_client import BulkLink
     from checkpointd.wire.control_client import ControlLink
+    from checkpointd.wire.mirror_client import MirrorLink
 
     def update(change: Callable[[Ownership], Ownership]) -> Ownership:
         def in_term(old: Ownership) -> Ownership:
@@ -325,6 +351,7 @@ def _protect(
             bulk=lambda control: BulkLink(
                 context, endpoint, keys, lambda: control.peer_address, lambda: control.version
             ),
+            mirror=partial(MirrorLink.connect, context, endpoint, keys),
             watch=ProcessFence,
             metrics=metrics,
             introduce=lambda session: domain.supervisor.set_peer(PeerEndpoint(session, record.term, endpoint, keys)),
@@ -374,6 +401,7 @@ def _run_engine(
         on_state(change)
 
     engine.on_state = publish
+    engine.on_colo_event = history.add
     port = options.metrics.port
     serve(
         stack,

@@ -46,13 +46,16 @@ class SecondaryPeer:
         stats: PrimaryStats,
         synced: Callable[[int], None],
         on_checksums: Callable[[messages.RegionsReply], object],
+        on_colo_report: Callable[[messages.ColoReport], object] = lambda report: None,
         generations: tuple[str, ...] = (),
         managed: bool = False,
+        colo: bool = False,
     ) -> None:
         """`part_bytes`: the most memory that one part takes on the secondary. `watch` returns a Fence that detects the
         exit of the secondary's process. `introduce` is called with each session's number before its first message.
-        `synced` is called with each epoch that is durable on the secondary's disks, and `on_checksums` with each reply
-        about disk regions. `generations`, `managed`: see Hello.
+        `synced` is called with each epoch that is durable on the secondary's disks, `on_checksums` with each reply
+        about disk regions, and `on_colo_report` with each report about the secondary VM.
+        `generations`, `managed`, `colo`: see Hello.
         """
         self._domain = domain
         self._term = term
@@ -62,8 +65,10 @@ class SecondaryPeer:
         self._stats = stats
         self._synced = synced
         self._on_checksums = on_checksums
+        self._on_colo_report = on_colo_report
         self._generations = generations
         self._managed = managed
+        self._colo = colo
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
         self._process: HostIdentity | None = None  # the process that accepted the last session
         self._watched: Fence | None = None  # detects its exit
@@ -92,6 +97,7 @@ class SecondaryPeer:
             resume=resume,
             generations=self._generations,
             managed=self._managed,
+            colo=self._colo,
         )
 
     def receive(self, session: int, message: messages.Message) -> SessionMessage | None:
@@ -146,6 +152,8 @@ class SecondaryPeer:
                 return e.ReplicaDropped() if received.replica_dropped else None
             case messages.RegionsReply():
                 self._on_checksums(received.message)
+            case messages.ColoReport():
+                self._on_colo_report(received.message)
             case messages.Committed(epoch, commit_ns):
                 self._stats.has_committed(epoch, commit_ns)
         return None

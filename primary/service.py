@@ -1,7 +1,7 @@
 """The driver of the state machine (primary/machine): runs one engine's threads and sockets, and executes instructions.
 
-The epoch loop runs in the thread that calls run(). The control link and the sender each have a thread. All input
-reaches the loop through one queue, so the state machine processes one event at a time.
+The epoch loop runs in the thread that calls run(). The control link, the sender and the packet mirror of COLO each have
+a thread. All input reaches the loop through one queue, so the state machine processes one event at a time.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.primary.checkpointer import Checkpointer
+from checkpointd.primary.colo.driver import ColoDriver
+from checkpointd.primary.colo.problems import VM_LOST
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
 from checkpointd.primary.fencer import SecondaryFencer
@@ -46,10 +48,12 @@ if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.hypervisor.base import Domain, HostIdentity
+    from checkpointd.primary.colo.history import ColoEvent
     from checkpointd.primary.machine.exit_status import ExitStatus
     from checkpointd.util.problem import Problem
     from checkpointd.wire.bulk_client import BulkLink
     from checkpointd.wire.control_client import ControlLink
+    from checkpointd.wire.mirror_client import MirrorLink
 
 
 log = logging.getLogger(__name__)
@@ -91,6 +95,7 @@ class PrimaryService:
         reserve: Callable[[int], None],
         control: Callable[[Callable[[messages.Message], None], Callable[[BaseException], None]], ControlLink],
         bulk: Callable[[ControlLink], BulkLink],
+        mirror: Callable[[ControlLink, int, int], MirrorLink],
         watch: Callable[[HostIdentity], Fence],
         metrics: PrimaryMetrics,
         introduce: Callable[[int], object] = lambda session: None,
@@ -98,8 +103,8 @@ class PrimaryService:
         """`term`, `replicated`, `unprotected`: see PrimaryMachine. `first_epoch`: above every epoch number used before.
         `generations`, `managed`: see Hello. `reserve`: see Checkpointer. `watch`, `introduce`: see SecondaryPeer.
         `control` creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the
-        bulk link. `handed_over`: see Ownership. `store_handover` stores a new value of it durably, or raises
-        StateError.
+        bulk link, and `mirror` the mirror link of a session and term. `handed_over`: see Ownership. `store_handover`
+        stores a new value of it durably, or raises StateError.
         """
         self._options = options
         self._domain = domain
@@ -142,8 +147,10 @@ class PrimaryService:
             stats=self._stats,
             synced=lambda epoch: self._checkpointer.synced(epoch),
             on_checksums=self._on_checksums,
+            on_colo_report=self._on_colo_report,
             generations=generations,
             managed=managed,
+            colo=options.mode == "colo",
         )
         self._memory = MemoryCapture(
             domain.table,
@@ -169,6 +176,19 @@ class PrimaryService:
         signals = {domain.output.fileno(): Trigger.OUTPUT_WAITS} if options.on_demand else {}
         signals |= {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
         self._triggers = TriggerThread(signals, self._events.put) if signals else None
+        self._colo: ColoDriver | None = None
+        if options.mode == "colo":
+            self._colo = ColoDriver(
+                self._machine,
+                domain.output,
+                self._control,
+                self._peer,
+                metrics,
+                connect=mirror,
+                handle=self._handle,
+                count_dirty=self._memory.count_dirty,
+                record=self._record_colo_event,
+            )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
         self._stall: Stall | None = None  # of a volume on this host, at the last check
@@ -177,6 +197,7 @@ class PrimaryService:
         self._maintained_at = 0.0
         self.on_progress: Callable[[int, int], None] | None = None  # (pages copied, pages of RAM)
         self.on_state: Callable[[StateChange], object] | None = None
+        self.on_colo_event: Callable[[StateChange], object] | None = None
         self._entered = (self._machine.state, time.time())  # the last published state, and when it began
         self._trace = EventTrace()
 
@@ -271,6 +292,7 @@ class PrimaryService:
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
             secondary_volumes=dict(zip(info.disks, ack.capacities if ack else (), strict=False)),
+            colo=self._colo.status() if self._colo else None,
         )
         return self._stats.add_to(status)
 
@@ -292,7 +314,7 @@ class PrimaryService:
             machine.reason,
             since=since,
             waiting_ns=self._stats.output_waiting(),
-            interval_ns=machine.scheduler.interval.ns,
+            interval_ns=machine.scheduler.interval.min_ns,
             delay_limited=self._options.max_output_delay > 0,
             reachable=machine.peer_up and time.monotonic_ns() - (self._control.last_received_ns or 0) < timeout,
             fences=self._options.on_peer_loss == "fence",
@@ -302,6 +324,8 @@ class PrimaryService:
         )
         peer_stalled = self._peer.heartbeat_ack is not None and self._peer.heartbeat_ack.stalled
         storage = problems.storage(state, self._stall, peer_stalled=peer_stalled)
+        if self._colo and self._colo.status().vm_lost_ns is not None:
+            problem = problems.combined(VM_LOST.for_guest(self._domain.info.name), problem)
         return problems.combined(storage, problem) or self._fencer.problem
 
     # ------------------------------------------------------------ the loop
@@ -350,9 +374,9 @@ class PrimaryService:
     def _run_once(self) -> None:
         now = time.monotonic_ns()
         wait = min(self._options.heartbeat, TICK_NS)
-        deadline = self._machine.deadline()
-        if deadline is not None:
-            wait = min(wait, max(0, deadline - now))
+        for deadline in (self._machine.deadline(), self._colo.deadline if self._colo else None):
+            if deadline is not None:
+                wait = min(wait, max(0, deadline - now))
         try:
             event = self._events.get(timeout=wait / 1e9) if wait else self._events.get_nowait()
         except queue.Empty:
@@ -372,8 +396,7 @@ class PrimaryService:
             assert self._comparer is not None, "only the comparer reads checksums"
             self._comparer.on_local(event)
             return
-        translated = self._peer.to_event(event) if isinstance(event, SessionMessage) else event
-        if translated is not None:
+        if translated := self._peer.to_event(event) if isinstance(event, SessionMessage) else event:
             self._handle(translated)
         ended = self._domain.ended() if self._exit_status is None else None
         if ended is not None:
@@ -416,7 +439,10 @@ class PrimaryService:
     def _execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:
             case e.Checkpoint():
-                return self._checkpointer.checkpoint(step)
+                result = self._checkpointer.checkpoint(step)
+                if self._colo and isinstance(result, e.Staged):
+                    self._colo.staged(step.epoch, result)
+                return result
             case e.CaptureDisks():
                 return self._checkpointer.capture_disks(step)
             case e.Precopy():
@@ -434,10 +460,14 @@ class PrimaryService:
             case e.ClearDirty(arena, epoch):
                 self._checkpointer.complete_epoch(arena)
                 self._stats.acked(epoch)
+                if self._colo:
+                    self._colo.acked(epoch)
             case e.ReleaseOutput(closed):
                 failpoints.point("primary.before-release")
                 self._unless_ended(lambda: self._domain.output.release(closed))
                 self._stats.released(closed)
+                if self._colo:
+                    self._colo.released(closed)
                 failpoints.point("primary.after-release")
             case e.DiscardInFlight():
                 if not self._sender.discard(DISCARD_TIMEOUT):
@@ -473,6 +503,8 @@ class PrimaryService:
                 self._fencer.start()
             case e.PauseGuest():
                 self._domain.pause()
+            case e.SendSwitchoverRequest() if self._colo and not self._colo.has_left:
+                pass  # the secondary VM must go first; the state machine repeats the request
             case e.SendSwitchoverRequest():
                 self._control.send(messages.SwitchoverRequest())
             case e.ResumeGuest():
@@ -517,6 +549,15 @@ class PrimaryService:
         assert self._comparer is not None, "only the comparer requests checksums"
         self._comparer.on_remote(answer, self._peer.session.key)
 
+    def _on_colo_report(self, report: messages.ColoReport) -> None:
+        if self._colo:
+            self._colo.on_report(report)
+
+    def _record_colo_event(self, event: ColoEvent) -> None:
+        if self.on_colo_event:
+            guest = "primary", self._domain.info.name, self._domain.info.uuid
+            self.on_colo_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
+
     def _unplug(self, reason: Problem) -> None:
         ended = self._domain.ended() is not None
         log.log(logging.INFO if ended else logging.WARNING, "Output buffering has ended. %s", reason.message)
@@ -547,6 +588,8 @@ class PrimaryService:
     def _observe(self) -> None:
         machine = self._machine
         self._control.progress(machine.epoch, _PHASES[machine.state], self._progress)
+        if self._colo and self._exit_status is None:
+            self._colo.update()
         now = time.monotonic()
         if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
             self._maintained_at = now
@@ -554,6 +597,8 @@ class PrimaryService:
                 self._handle(event)
             if machine.state is PrimaryState.PROTECTED and (differ := self._checkpointer.scrub()):
                 self._handle(differ)
+            if self._colo and self._colo.mirroring and self._exit_status is None:
+                self._read_output()  # no periodic ack shows that output leaves
         if now - self._stats_read_at >= STATS_INTERVAL and self._exit_status is None:
             self._stats_read_at = now
             self._stats.mappings(self._memory.mappings.stats())
@@ -563,6 +608,8 @@ class PrimaryService:
             self._stats.disks(self._checkpointer.to_copy)
             self._read_output()
             self._check_storage()
+            if self._colo:
+                self._colo.update_metrics()
 
     def _check_storage(self) -> None:
         disks = self._domain.disks
@@ -581,8 +628,12 @@ class PrimaryService:
         self._stats.output(stats, dropped)
         if stats.buffered_bytes > stats.limit_bytes // 2:
             self._handle(e.CheckpointRequested(Trigger.OUTPUT_FULL))
+        elif self._colo:
+            self._colo.on_output_read(self._stats.output_waited())
 
     def _close(self) -> None:
+        if self._colo is not None:
+            self._colo.close()
         if self._triggers is not None:
             self._triggers.close()
         self._sender.close()

@@ -31,6 +31,8 @@ class OutputDelay:
         self._closed: deque[tuple[int, int]] = deque()  # number and closing time of each unreleased output epoch
         self._since = now  # every buffered packet was sent after this time
         self._held = False  # packets were buffered at the last reading
+        # How many packets had ever been buffered at an earlier reading, and its time. They leave in that order.
+        self._mark: tuple[int, int] | None = None
 
     def closed(self, number: int, now: int) -> None:
         self._closed.append((number, now))
@@ -40,18 +42,27 @@ class OutputDelay:
         times = []
         while self._closed and self._closed[0][0] <= number:
             times.append(self._closed.popleft()[1])
-        self._since = max([self._since, *times])
+        self._since, self._mark = max([self._since, *times]), None
         return times
 
     def unplugged(self, now: int) -> None:
         self._closed.clear()
         self.seen(0, now)
 
-    def seen(self, packets: int, now: int) -> None:
-        """Record the current number of buffered packets."""
+    def seen(self, packets: int, now: int, released: int = 0) -> None:
+        """Record the current number of buffered packets. The total of `released` ones shows the progress that COLO
+        makes between checkpoints.
+        """
         self._held = packets > 0
         if not self._held:
-            self._since = now
+            self._since, self._mark = now, None
+        elif self._mark is None or released >= self._mark[0]:
+            self._since = max(self._since, self._mark[1] if self._mark else 0)
+            self._mark = (released + packets, now)
+
+    def waited(self, now: int) -> int:
+        """Return a lower bound on the age of the oldest buffered packet. Valid only right after seen()."""
+        return now - self._mark[1] if self._mark else 0
 
     def waiting(self, now: int) -> int:
         """Return an upper bound on the age of the oldest buffered packet."""
@@ -121,6 +132,10 @@ class PrimaryStats:
     def output_waiting(self) -> int:
         """Return an upper bound on the age of the oldest buffered packet, in ns."""
         return self._delay.waiting(time.monotonic_ns())
+
+    def output_waited(self) -> int:
+        """Return a lower bound on that age, in ns. Valid only right after output()."""
+        return self._delay.waited(time.monotonic_ns())
 
     def add_to(self, status: PrimaryStatus) -> PrimaryStatus:
         """Return `status` with these statistics filled in."""
@@ -224,7 +239,7 @@ class PrimaryStats:
         """
         now = time.monotonic_ns()
         self._metrics.output(stats, dropped)
-        self._delay.seen(stats.buffered_packets, now)
+        self._delay.seen(stats.buffered_packets, now, stats.released_packets)
         more = {name: packets - self._dropped.get(name, 0) for name, packets in dropped.items()}
         more = {name: packets for name, packets in more.items() if packets > 0}
         if stats.repairs > (self._output.repairs if self._output else 0):

@@ -33,8 +33,8 @@ class Admission:
         """`in_memory`: replicas are kept in memory, not on disk."""
         self._hypervisor = hypervisor
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        self._memory, self._in_memory = memory, in_memory
         self._max_pfns = memory // MEMORY_PER_PFN
-        self._max_pages = memory // PAGE_SIZE if in_memory else None  # of all replicas; None: unlimited
 
     def require(self, info: DomainInfo, others: int) -> None:
         """Raise CheckpointdError unless the guest is acceptable beside replicas of `others` pages."""
@@ -48,12 +48,25 @@ class Admission:
         if info.p2m_problem:
             raise CheckpointdError(f"{info.name} is refused: {info.p2m_problem} Restart the guest.")
         self._hypervisor.require_allowed(info)
-        too_many = self._max_pages is not None and others + info.ram_pages > self._max_pages
+        too_many = self._in_memory and (others + info.ram_pages) * PAGE_SIZE > self._memory
         if info.nr_pfns > self._max_pfns or too_many:
             raise CheckpointdError(
                 f"The guest ({info.ram_pages} pages, {info.nr_pfns} pfns) is too large for the secondary's host, where "
                 f"other replicas take {others} pages. Add memory to that host, or use --replica-storage disk."
             )
+
+    def check_secondary_vms(self, replica_pages: int, vm_bytes: int) -> str | None:
+        """Return why secondary VMs that take `vm_bytes` do not fit beside replicas of `replica_pages`; None: they do.
+
+        require() ignores secondary VMs, because a guest without one is still protected.
+        """
+        left = self._memory - (replica_pages * PAGE_SIZE if self._in_memory else 0)
+        if vm_bytes <= left:
+            return None
+        return (
+            f"The secondary's host has {max(left, 0) >> 20} MiB of memory beside its replicas, and its guests in COLO "
+            f"mode need {vm_bytes >> 20} MiB. Add memory to that host, or reduce its --disk-journal."
+        )
 
     def refuse_clone(self, info: DomainInfo) -> NoReturn:
         """Raise HypervisorError for a guest whose UUID is in use on this host, other than through a failover."""

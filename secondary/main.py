@@ -40,9 +40,11 @@ def run_secondary(options: SecondaryOptions) -> int:
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         # Start regardless after an interrupted failover: the guest may be down until this secondary starts it.
-        if not FailoverLog(hypervisor.records(options.state_dir)).unfinished():
+        failover_log = FailoverLog(hypervisor.records(options.state_dir))
+        if not failover_log.unfinished():
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
+        hypervisor.destroy_orphaned_vms(failover_log)
         context = new_context()
         stack.callback(context.term)
         metrics = SecondaryMetrics(list(SecondaryState))

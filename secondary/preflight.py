@@ -100,6 +100,7 @@ def answer(
         replica_storage=options.replica_storage,
         disk_free=max(0, _free(options.replica_dir) - DISK_RESERVE) if options.replica_dir else 0,
         receive_buffer=options.receive_buffer,
+        disk_journal=options.disk_journal,
         cpu_features=hex_words(capacity.cpu.features),
         cpu_leaves=hex_words(capacity.cpu.leaves),
         fence=fence,

@@ -1,7 +1,7 @@
 """The secondary daemon: the server, and one driver per guest.
 
 SecondaryService routes each message to the driver of its guest. The memory that primaries can claim is bounded: epochs
-by --receive-buffer, guests by MAX_DOMAINS, and images by the host's memory.
+by --receive-buffer, guests by MAX_DOMAINS, and images and secondary VMs by the host's memory.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from checkpointd.ha import arbiter, permits
 from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Lineage, Ownership
+from checkpointd.hypervisor.capacity import secondary_vm_memory
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.context import DriverContext, ReplicaFacts
@@ -125,6 +126,7 @@ class SecondaryService:
             is_running=self._domains.runs_promoted,
             on_state=self._on_state_change,
             neighbours=self._neighbours,
+            check_vm_memory=self._check_vm_memory,
         )
         for directory in filter(None, (options.replica_dir, options.keep_images)):
             make_private_directory(directory)
@@ -502,6 +504,11 @@ class SecondaryService:
         if driver is not None and (driver.ram_pages >= info.ram_pages or driver.failed_over):
             return 0
         return sum(other.ram_pages for other in self._drivers.values() if other is not driver)
+
+    def _check_vm_memory(self) -> str | None:
+        drivers, journal = self._drivers.values(), self._options.disk_journal
+        vm_bytes = sum(secondary_vm_memory(info, journal) for each in drivers if (info := each.secondary_vm_guest))
+        return self._admission.check_secondary_vms(sum(each.ram_pages for each in drivers), vm_bytes)
 
     def _admit(self, record: Ownership) -> GuestDriver:
         """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""

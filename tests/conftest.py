@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
@@ -32,6 +33,14 @@ def pytest_configure() -> None:
         for name in ("CHECKPOINTD_STATE_DIR", "CHECKPOINTD_RUN_DIR"):
             if parent := os.environ.get(name):
                 os.environ[name] = f"{parent}-{worker}"
+
+
+@pytest.fixture
+def short_tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Like `tmp_path`, without the test's name: the path of a Unix socket is limited to 107 bytes."""
+    directory = tmp_path_factory.mktemp("t")
+    yield directory
+    shutil.rmtree(directory)
 
 
 @pytest.fixture

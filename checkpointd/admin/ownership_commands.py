@@ -51,9 +51,17 @@ def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership
     now = time.time()
     send_command(secondary, "failover", guest=replica.uuid)
     acked = None if replica.epoch_age_ns is None else now - replica.epoch_age_ns / SECOND
+    data = f"memory and disks of epoch {replica.committed_epoch}, {ownership_overrides.age(acked)}"
+    if replica.copy_to_promote == "secondary-vm":
+        data = f"memory and disks of the secondary VM, which has run from epoch {replica.committed_epoch}"
+    elif replica.secondary_vm and replica.secondary_vm.lost:
+        data += (
+            ". The secondary VM has ended, so all later changes are LOST, including those that the guest has confirmed "
+            "to its clients"
+        )
     report = ownership_overrides.OverrideReport(
         f"{replica.name} is starting on this host. `checkpointd status` shows when it is running",
-        f"memory and disks of epoch {replica.committed_epoch}, {ownership_overrides.age(acked)}",
+        data,
         [f"no heartbeat has arrived from {replica.peer} for {(replica.last_heartbeat_age_ns or 0) // SECOND} s"],
         [ownership_overrides.peer_is_off(replica.peer or "")],
     )

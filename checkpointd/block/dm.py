@@ -7,8 +7,8 @@ needed. The module imports little, because the hotplug script imports it while x
 
 from __future__ import annotations
 
+import ctypes
 import errno
-import fcntl
 import glob
 import os
 import signal
@@ -30,6 +30,7 @@ SECTOR: Final = 512  # bytes
 _HEAD: Final = struct.Struct("=3I I I I i I I I Q 128s 129s 7x")
 # struct dm_target_spec: sector_start, length, status, next, target_type
 _ROW: Final = struct.Struct("=Q Q i I 16s")
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _BUFFER: Final = 16 << 10  # bytes; one row needs a few hundred
 _VERSION: Final = (4, 0, 0)  # of the ioctl interface; every kernel with major version 4 accepts it
 _CREATE, _REMOVE, _SUSPEND, _INFO, _LOAD, _CLEAR, _STATUS, _MESSAGE, _ARM = 3, 4, 6, 7, 9, 10, 12, 14, 16
@@ -41,6 +42,8 @@ _NOFLUSH: Final = 1 << 11  # writes that the old table could not complete are re
 # Makes udev create /dev/mapper/NAME and otherwise ignore the device. Without this, LVM would find
 # the guest's volume groups, and activate them in dom0. (DM_UDEV_* of libdevmapper, in the upper half of the cookie.)
 _UDEV: Final = (0x40 | 0x2 | 0x4 | 0x8) << 16
+# The errors for a device's name in sysfs, at the successive stages of its removal (drivers/md/dm-sysfs.c).
+_BEING_REMOVED: Final = (errno.EIO, errno.EINVAL, errno.ENODEV, errno.ENOENT)
 
 
 Device = tuple[int, int]  # major and minor number
@@ -90,9 +93,9 @@ def create(name: str, table: Table) -> Device:
         raise
 
 
-def linear(size: int, volume: Device) -> Table:
-    """Return the table of `size` bytes of a volume."""
-    return Table(size // SECTOR, "linear", "{}:{} 0".format(*volume))
+def linear(size: int, volume: Device, offset: int = 0) -> Table:
+    """Return the table of `size` bytes of a volume, from `offset` bytes on."""
+    return Table(size // SECTOR, "linear", "{}:{} {}".format(*volume, offset // SECTOR))
 
 
 def mirrored(size: int, volume: Device, second: Device, region: int, log: Device | None, offset: int = 0) -> Table:
@@ -123,9 +126,7 @@ def exchange(name: str, table: Table) -> None:
     The kernel suspends the device, swaps the table and resumes the device in one call, so killing the caller cannot
     leave the device suspended.
     """
-    params = table.params.encode() + b"\0"
-    row = _ROW.pack(0, table.sectors, 0, 0, table.kind.encode()) + params + bytes(-len(params) % 8)
-    _call(_LOAD, name, row, rows=1, what=f"load the table '{table.kind} {table.params}' into")
+    _load(name, table)
     # A signal would interrupt the kernel's wait for writes in flight, and abort the swap.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
@@ -133,12 +134,44 @@ def exchange(name: str, table: Table) -> None:
             _SUSPEND, name, flags=_NOFLUSH | _SKIP_LOCKFS, cookie=_UDEV, what=f"change to the table '{table.kind}' of"
         )
     except OSError:
-        _call(_CLEAR, name)
+        clear(name)
         with suppress(OSError):  # it has no table at all
             _call(_SUSPEND, name, cookie=_UDEV)  # resumes the device, if the kernel has left it suspended
         raise
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _load(name: str, table: Table) -> None:
+    """Make `table` the device's inactive table, which the next resume activates."""
+    params = table.params.encode() + b"\0"
+    row = _ROW.pack(0, table.sectors, 0, 0, table.kind.encode()) + params + bytes(-len(params) % 8)
+    _call(_LOAD, name, row, rows=1, what=f"load the table '{table.kind} {table.params}' into")
+
+
+def suspend(name: str) -> None:
+    """Wait for a device's requests in flight, and queue later ones until resume(), even if this process dies.
+    Idempotent. Raises OSError.
+    """
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a signal would abort the wait
+    try:
+        _call(_SUSPEND, name, flags=_STOP | _SKIP_LOCKFS, what="suspend")
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def resume(name: str, table: Table | None = None) -> None:
+    """Resume a suspended device, with `table` if one is given. Raises OSError; the queued requests then stay queued."""
+    if table is None:
+        clear(name)
+    else:
+        _load(name, table)
+    _call(_SUSPEND, name, flags=_SKIP_LOCKFS, cookie=_UDEV, what="resume")
+
+
+def clear(name: str) -> None:
+    """Drop a table that was loaded but not activated, which keeps its devices open. Raises OSError."""
+    _call(_CLEAR, name)
 
 
 def reload_suspended(name: str, table: Table) -> None:
@@ -147,7 +180,7 @@ def reload_suspended(name: str, table: Table) -> None:
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # it must not stay suspended
     try:
-        _call(_SUSPEND, name, flags=_STOP | _SKIP_LOCKFS)
+        suspend(name)
         try:
             exchange(name, table)
         except OSError:
@@ -181,8 +214,12 @@ def names(prefix: str) -> list[str]:
     """Return the names of all devices that start with `prefix`."""
     found = []
     for path in glob.glob("/sys/class/block/dm-*/dm/name"):
-        with suppress(FileNotFoundError), open(path, encoding="utf-8") as file:  # the device was just removed
-            found.append(file.read().rstrip("\n"))
+        try:
+            with open(path, encoding="utf-8") as file:
+                found.append(file.read().rstrip("\n"))
+        except OSError as error:
+            if error.errno not in _BEING_REMOVED:
+                raise
     return sorted(name for name in found if name.startswith(prefix))
 
 
@@ -313,4 +350,8 @@ def _call(
 
 def _ioctl(fd: int, command: int, request: bytearray) -> None:
     """The reply overwrites the request. Raises OSError."""
-    fcntl.ioctl(fd, 3 << 30 | _HEAD.size << 16 | 0xFD << 8 | command, request)
+    # fcntl.ioctl() keeps the interpreter lock for a buffer of this size. A command may wait for I/O that another thread
+    # of this process serves (overlay_devices.py).
+    number = ctypes.c_ulong(3 << 30 | _HEAD.size << 16 | 0xFD << 8 | command)
+    if _LIBC.ioctl(fd, number, (ctypes.c_char * len(request)).from_buffer(request)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -25,7 +25,7 @@ _INDEX, _SIZE_BYTES, _BLOCK_SIZE_BYTES, _TIMEOUT, _SERVER_FLAGS = 1, 2, 3, 4, 5
 _SOCKETS, _DEAD_CONN_TIMEOUT, _DEVICE_LIST, _BACKEND_IDENTIFIER = 7, 8, 9, 10
 _SOCK_ITEM = _SOCK_FD = _DEVICE_ITEM = _DEVICE_INDEX = 1
 _DEVICE_CONNECTED = 2
-_NBD_FLAG_HAS_FLAGS = 1  # no other flags: the device has no cache to flush, and does not support discard
+_NBD_FLAG_HAS_FLAGS, _NBD_FLAG_SEND_FLUSH = 1, 4  # no device supports discard
 
 _MESSAGE = struct.Struct("=BBxx")  # struct genlmsghdr: command, version
 _VERSION = 1
@@ -82,13 +82,26 @@ class KernelNbd:
         return found
 
     def connect(self, server: socket.socket, size: int, name: str) -> int:
+        return self._connect(server, size, name, BLOCK, _NBD_FLAG_HAS_FLAGS, TIMEOUT, DEAD_TIMEOUT)
+
+    def connect_disk(self, server: socket.socket, size: int, sector: int, name: str) -> int:
+        """Like connect(), for a device that takes the place of a volume with sectors of `sector` bytes. Its server is
+        never replaced, and requests never time out.
+
+        The device has a write cache. xen-blkback checks for one only when it opens a disk, and otherwise a guest would
+        send no flushes even after the disk has moved to its volume.
+        """
+        return self._connect(server, size, name, sector, _NBD_FLAG_HAS_FLAGS | _NBD_FLAG_SEND_FLUSH, 0, 0)
+
+    @staticmethod
+    def _connect(server: socket.socket, size: int, name: str, block: int, flags: int, timeout: int, dead: int) -> int:
         body = (
             _MESSAGE.pack(_NBD_CMD_CONNECT, _VERSION)
             + attribute(_SIZE_BYTES, struct.pack("=Q", size))
-            + attribute(_BLOCK_SIZE_BYTES, struct.pack("=Q", BLOCK))
-            + attribute(_SERVER_FLAGS, struct.pack("=Q", _NBD_FLAG_HAS_FLAGS))
-            + attribute(_TIMEOUT, struct.pack("=Q", TIMEOUT))
-            + attribute(_DEAD_CONN_TIMEOUT, struct.pack("=Q", DEAD_TIMEOUT))
+            + attribute(_BLOCK_SIZE_BYTES, struct.pack("=Q", block))
+            + attribute(_SERVER_FLAGS, struct.pack("=Q", flags))
+            + attribute(_TIMEOUT, struct.pack("=Q", timeout))
+            + attribute(_DEAD_CONN_TIMEOUT, struct.pack("=Q", dead))
             + _served_at(server, name)
         )
         with _NbdNetlink() as netlink:

@@ -31,8 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     parsed = options.load(AgentOptions, args)
-    from checkpointd.cluster.agent.main import (
-        run_agent,  # imported late, because --help does not need prometheus_client
-    )
+    # Imported late, because --help does not need prometheus_client.
+    from checkpointd.cluster.agent.main import run_agent
 
     return run_agent(parsed)

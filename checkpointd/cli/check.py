@@ -25,6 +25,7 @@ guest, and queries the secondary. It changes nothing. It takes the same options,
 `checkpointd primary`.
 
   checkpointd check web --secondary beta.lan
+  checkpointd check web --secondary beta.lan --mode colo
 
 On a member of a cluster, omit --secondary. The command then queries the guest's standby, if it has one.
 

@@ -14,6 +14,7 @@ from checkpointd.cluster import etcd, rpc
 from checkpointd.cluster.commands import hosts, recovery
 from checkpointd.cluster.commands.client import ClusterClient
 from checkpointd.cluster.local import services
+from checkpointd.cluster.local.services import AGENT_UNIT
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE
@@ -56,7 +57,6 @@ restored or rebuilt, or after `failover --force` or `standalone --force` without
 A guest whose owner or standby does not reply stays frozen, and the exit code is 1. Repeat the command when that host is
 back."""
 
-_UNIT: Final = "checkpointd.service"
 _SYSTEMD: Final = Path("/run/systemd/system")  # exists if systemd is running: sd_booted(3)
 
 
@@ -86,7 +86,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name, default in (("agent", AGENT_PORT), ("control", CONTROL_PORT), ("bulk", BULK_PORT)):
         text = "TCP port of the agent" if name == "agent" else f"{name} port of the secondary"
         join.add_argument(f"--{name}-port", type=_port, metavar="PORT", help=f"{text} (default: {default})")
-    join.add_argument("--no-start", action="store_true", help=f"do not enable or start {_UNIT}")
+    join.add_argument("--no-start", action="store_true", help=f"do not enable or start {AGENT_UNIT}")
 
     leave = commands.add_parser("leave", help="take this host out of its cluster", description=_LEAVE)
     arguments.add_run_dir(leave)
@@ -157,7 +157,7 @@ def _join(args: argparse.Namespace) -> int:
     if _has_unit(args.state_dir):
         _systemctl("enable")
         _systemctl("restart")  # a running agent has to read the membership again
-        print(f"{_UNIT} is running.")
+        print(f"{AGENT_UNIT} is running.")
     else:
         print("Start or restart `checkpointd agent` on this host.")
     return 0
@@ -193,9 +193,9 @@ def _has_unit(state_dir: Path) -> bool:
 
 
 def _systemctl(*words: str) -> None:
-    done = subprocess.run(["systemctl", *words, _UNIT], capture_output=True, text=True, check=False)
+    done = subprocess.run(["systemctl", *words, AGENT_UNIT], capture_output=True, text=True, check=False)
     if done.returncode:
         raise DaemonError(
-            f"`systemctl {' '.join(words)} {_UNIT}` failed: {done.stderr.strip().removesuffix('.')}. See "
-            f"`journalctl -u {_UNIT}`, then repeat this command."
+            f"`systemctl {' '.join(words)} {AGENT_UNIT}` failed: {done.stderr.strip().removesuffix('.')}. See "
+            f"`journalctl -u {AGENT_UNIT}`, then repeat this command."
         )

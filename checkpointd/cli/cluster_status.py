@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.cli import colo_status
 from checkpointd.cli.stdio import printable
 from checkpointd.cli.tables import WIDTH, duration, table, wrapped
 
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary
 
 HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "LAG")
+COLO_HEADS: Final = ("MODE", "COMPARED")  # only if a guest uses --mode colo
 MIN_DETAIL_WIDTH: Final = 30  # columns that long names leave for DETAIL
 
 
@@ -20,11 +22,13 @@ def page(cluster: ClusterSummary) -> list[str]:
     """Format the heading, one line per guest, and the notes."""
     if not cluster.guests:
         return [*preamble(cluster), "The cluster has no guest. Add one with `checkpointd protect GUEST`."]
-    lines = table(HEADS, [_row(guest) for guest in cluster.guests], WIDTH - MIN_DETAIL_WIDTH)
+    heads = HEADS + COLO_HEADS * any(guest.primary and guest.primary.colo for guest in cluster.guests)
+    lines = table(heads, [_row(guest) for guest in cluster.guests], WIDTH - MIN_DETAIL_WIDTH)
     start = max(map(len, lines)) + 2
     cells, notes = ["DETAIL"], list(_cluster_notes(cluster))
     for guest in cluster.guests:
-        detail = printable(str(guest.detail or ""))
+        colo = guest.primary.colo if guest.primary else None
+        detail = printable(str(guest.detail or (colo_status.why_remus(colo) if colo else "")))
         if len(detail) > WIDTH - start:
             notes.append(f"{guest.name}: {detail}")
             first = detail.partition(". ")[0] + "."
@@ -73,7 +77,11 @@ def _host(host: HostSummary) -> str:
 
 def _row(guest: GuestSummary) -> dict[str, str]:
     cells = (guest.name, guest.state, guest.host, guest.standby or "-", duration(guest.lag_ns))
-    return dict(zip(HEADS, cells, strict=True))
+    row = dict(zip(HEADS, cells, strict=True))
+    if guest.primary:
+        colo = guest.primary.colo
+        row |= {"MODE": colo.mode, "COMPARED": colo_status.compared(colo)} if colo else {"MODE": "remus"}
+    return row
 
 
 def _cluster_notes(cluster: ClusterSummary) -> Iterator[str]:

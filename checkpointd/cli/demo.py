@@ -26,11 +26,16 @@ twenty seconds, and removes its files. The exit code is 0 only if all checks pas
 
 With --cluster, it runs three hosts and three etcd members instead. One host loses power, the guest fails over and is
 protected again without a command, the host returns, and a switchover moves the guest back. This needs etcd (Debian:
-etcd-server)."""
+etcd-server).
+
+With --colo, it compares a guest in Remus mode with one in COLO mode. It then causes a divergence, kills the host while
+the secondary VM is ahead of the last checkpoint, and verifies the promoted VM in the same way."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--cluster", action="store_true", help="show a cluster of three hosts instead of a pair")
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument("--cluster", action="store_true", help="show a cluster of three hosts instead of a pair")
+    kind.add_argument("--colo", action="store_true", help="show COLO mode beside Remus")
     parser.add_argument(
         "--interval",
         type=units.parse_duration,
@@ -56,9 +61,9 @@ def _size(text: str) -> str:
 
 
 def run(args: argparse.Namespace) -> int:
-    from checkpointd.demo import cluster, scenario  # slow to import: not for --help
+    from checkpointd.demo import cluster, colo, scenario  # slow to import: not for --help
 
-    demo = cluster.run if args.cluster else scenario.run
+    demo = cluster.run if args.cluster else colo.run if args.colo else scenario.run
     seed = secrets.randbits(31) if args.seed is None else args.seed
     below = _short(args.work_dir)
     try:

@@ -33,9 +33,11 @@ Programs:
   kv                A key-value store. Requests are datagrams: ID SEQ set KEY VALUE, ID SEQ get KEY, ID SEQ incr KEY,
                     ID SEQ ping, ID SEQ poweroff, ID SEQ reboot, ID SEQ crash. ID identifies the client and SEQ
                     numbers its requests; a retry with the same SEQ is answered but not executed again. With a disk,
-                    ID SEQ save KEY replies once the value is durable.
+                    ID SEQ save KEY replies once the value is durable. ID SEQ random replies with a number that the
+                    guest's host draws, so it causes a divergence in COLO mode.
+  kv:PAGES@RATE     The same store, which also rewrites PAGES other pages like dirty.
   dirty:PAGES@RATE  A memory load: rewrites PAGES scattered pages, each RATE times per second (default: 10). It also
-                    serves ping, poweroff, reboot and crash.
+                    serves ping, random, poweroff, reboot and crash.
   disk:BLOCKS@RATE  A disk load: rewrites BLOCKS scattered blocks of 4 KiB, each RATE times per second (default: 10).
                     It crashes at boot if its disk contains data that it did not write.
   compute:PAGES     A CPU load: computes continuously, and writes 64 bytes of results about ten thousand times per

@@ -25,7 +25,8 @@ SCHEMA = 1
 SAME_OUTAGE = 5.0  # s between two agents' records of one event: more than two polls
 
 DESCRIPTION = f"""\
-Show state changes with their reasons, oldest first. Times are UTC. Each host keeps its last {history.KEPT} events.
+Show state changes with their reasons, oldest first. Times are UTC. Each host keeps its last {history.KEPT} events. With
+--mode colo, they include each change of the mode in effect, and each loss of a secondary VM that has vouched.
 
 On a member of a cluster, merge the events of all reachable hosts: changes of ownership, failovers and switchovers with
 their duration, and outages of hosts and etcd. Otherwise show the guests that this host is or was the primary or
@@ -87,7 +88,7 @@ def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, Stat
     shown, last_seen = [], dict[tuple[str, str], float]()
     for host, event in events:
         if event.role != "agent":
-            wanted = bool(event.duration_ns) or event.state in ("protected", "failed")
+            wanted = bool(event.duration_ns) or event.state in ("protected", "failed", *history.COLO_STATES)
         elif event.uuid:
             wanted = True
         else:

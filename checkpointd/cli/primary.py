@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 DESCRIPTION = """\
 Protect a guest on this host. At a fixed interval, the primary briefly suspends the guest, copies its changes since the
 last checkpoint (an epoch), resumes it, and sends the epoch to the secondary. The guest's network output is buffered
-until the secondary acknowledges the epoch that produced it.
+until the secondary acknowledges the epoch that produced it. With --mode colo the secondary also runs the guest, and
+output leaves as soon as both have produced it.
 
   checkpointd primary web --secondary beta.lan     exchange keys first: checkpointd keys --help
   checkpointd primary --domid 4 --interval 100ms   with a secondary on this host

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 # The options of the primary that can differ between the guests of a cluster. The agent sets or forbids the others.
 PER_GUEST: Final = (
-    *("interval", "on_demand", "max_interval", "max_overhead", "added_latency", "max_output_delay"),
+    *("mode", "interval", "on_demand", "max_interval", "max_overhead", "added_latency", "max_output_delay"),
     *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
     *("checkpoint_buffer", "checkpoint_buffers", "output_buffer", "mapping_budget", "compression", "delta_cache"),
     *("audit_pages", "max_precopy_iterations", "resync_rate"),
@@ -29,12 +29,14 @@ Run this on any host. Interrupting the command does not stop the copy.
 
   checkpointd protect web
   checkpointd protect db --standby gamma --interval 25ms
+  checkpointd protect cache --mode colo
 
-Repeat the command to change options. The guest is then unprotected until it has been resynced."""
+The options stay with the guest after a failover or a switchover. Repeat the command to change them. The guest is then
+unprotected until it has been resynced."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--standby HOST] [--interval TIME] [option ...]"
+    parser.usage = "%(prog)s GUEST [--standby HOST] [--mode MODE] [--interval TIME] [option ...]"
     parser.add_argument("guest", help="the guest's name or UUID, or its domain ID on this host")
     parser.add_argument(
         "--standby", metavar="HOST", help="the preferred standby (default: the host with the most free memory)"

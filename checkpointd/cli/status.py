@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.admin import daemons
-from checkpointd.cli import arguments, cluster_status
+from checkpointd.cli import arguments, cluster_status, colo_status
 from checkpointd.cli.stdio import printable
 from checkpointd.cli.tables import WIDTH, duration, table, wrapped
 from checkpointd.cluster.membership import Membership
@@ -44,7 +44,7 @@ MIN_WAIT_SHOWN: Final = SECOND  # ns; output always waits for part of an interva
 DROPS_SHOWN_FOR: Final = 10 * MINUTE  # ns after the last dropped packet
 TIMED_OUT: Final = "Timed out: not all guests are protected. Run `checkpointd status` for the cause."
 
-DESCRIPTION = """\
+DESCRIPTION = f"""\
 On a member of a cluster, show all hosts and guests, also while etcd or this host's agent is down. With GUEST, show that
 guest in detail. The exit code is 0 only if every guest that should run is protected, and a failover is possible.
 
@@ -61,8 +61,8 @@ For a pair, show the daemons and guests on this host. Problems and unsafe option
            secondary: waiting, syncing, standby (ready to fail over), active (the guest runs here), ...
   FOR      time in that state
   PEER     the other host
-  AGE      age of the last acknowledged epoch: the work that a failover would lose
-  EVERY    checkpoint interval
+  AGE      age of the last acknowledged epoch: the work that a failover to that checkpoint would lose
+  EVERY    checkpoint interval; on a primary in COLO mode, the current maximum
   P50 P99  time that the guest is suspended for a checkpoint: median and 99th percentile
   WAITING  how long network output has been waiting for release
 
@@ -70,7 +70,9 @@ For a pair, show the daemons and guests on this host. Problems and unsafe option
 
   OUTPUT   size of the buffered network output
   DISKS    progress of a disk resync, or the state of the replica disks
-  JOURNAL  used fraction of the disk journal"""
+  JOURNAL  used fraction of the disk journal
+
+{colo_status.DESCRIPTION}"""
 
 HEADS: Final = ("GUEST", "ROLE", "STATE", "FOR", "PEER", "AGE", "EVERY", "P50", "P99", "WAITING")
 PRIMARY_HEADS: Final = ("GUEST", "STATE", "FOR", "AGE", "EVERY", "P50", "P99", "OUTPUT", "WAITING", "DISKS")
@@ -212,6 +214,7 @@ class MemberStatus:
             found = {role: replace(status, peer=peer) for role, (status, peer) in roles.items() if status}
             rows = [{"ROLE": role, **_row(status, now, MIN_WAIT_SHOWN)} for role, status in found.items()]
             lines += ["", *table(HEADS, rows, WIDTH)] if rows else []
+            lines += colo_status.tables(found.values())
             lines += [line for status in found.values() for note in _role_notes(status) for line in wrapped(note)]
         if not self.pair.empty:
             lines += ["", "Outside the cluster, on this host:", *page(self.pair, now)]
@@ -259,6 +262,7 @@ def page(host: HostOverview, now: float) -> list[str]:
     """Format the table, followed by notes on guests and daemons. `now`: Unix time."""
     rows: list[Row] = []
     notes: list[str] = []
+    listed: list[GuestStatus] = []
     hidden = 0
     for daemon in host.daemons:
         for guest in daemon.domains:
@@ -266,6 +270,7 @@ def page(host: HostOverview, now: float) -> list[str]:
                 hidden += 1
                 continue
             rows.append({"ROLE": daemon.role, **_row(guest, now, MIN_WAIT_SHOWN)})
+            listed.append(guest)
             notes += [f"{guest.name}, {daemon.role}: {note}" for note in _notes(host, guest)]
         if not daemon.domains:
             rows.append({"ROLE": daemon.role})
@@ -279,6 +284,7 @@ def page(host: HostOverview, now: float) -> list[str]:
     shown = " ".join(notes)
     notes += [f"{guest.name}: {guest.problem}" for guest in host.locked_guests if guest.problem.message not in shown]
     lines = table(HEADS, rows, WIDTH) if host.daemons or rows else []
+    lines += colo_status.tables(listed)
     for note in notes:
         lines += wrapped(note)
     return lines
@@ -304,6 +310,7 @@ def screen(host: HostOverview, hostname: str, now: float, height: int) -> list[s
     lines: list[str] = []
     for heads, rows in ((PRIMARY_HEADS, primaries), (SECONDARY_HEADS, replicas)):
         lines += ["", *table(heads, rows, WATCH_WIDTH)] if rows else []
+    lines += colo_status.tables(guests, WATCH_WIDTH)
     lines += ["", *map(_truncate, notes)] if notes else []
     lines = _clip(lines or ["", "No daemon on this host has a guest."], height)
     total, healthy = len(primaries) + len(replicas), sum(not problem(guest) for guest in guests)
@@ -380,6 +387,7 @@ def _notes(host: HostOverview, guest: GuestStatus) -> Iterator[str]:
 
 
 def _role_notes(guest: GuestStatus) -> Iterator[str]:
+    yield from colo_status.notes(guest)
     if isinstance(guest, PrimaryStatus):
         yield from output_notes(guest)
         yield from _primary_disk_notes(guest.disks) if guest.disks else ()

@@ -89,7 +89,7 @@ class GuestSummary:
     standby: str | None = None  # the name of its standby
     term: int = 0  # increases with each change of the owner or the standby
     cause: Cause | None = None  # `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
-    lag_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover would lose
+    lag_ns: int | None = None  # the work that a failover would lose; null also if it would promote the secondary VM
     options: tuple[str, ...] = ()  # the flags that were given to `protect`
     primary: PrimaryStatus | None = None  # the guest on its owner
     replica: ReplicaStatus | None = None  # the guest on its standby
@@ -221,6 +221,8 @@ class _GuestView:
 
     def summary(self) -> GuestSummary:
         state, detail = self._verdict()
+        promotes_vm = self._secondary is not None and self._secondary.copy_to_promote == "secondary-vm"
+        lagging = self._primary if state is GuestState.PROTECTED and not promotes_vm else None
         return GuestSummary(
             name=self._spec.name,
             uuid=self._uuid,
@@ -230,7 +232,7 @@ class _GuestView:
             standby=self._standby_name,
             term=self.record.term,
             cause=self.record.cause,
-            lag_ns=self._primary.epoch_age_ns if self._primary and state is GuestState.PROTECTED else None,
+            lag_ns=lagging.epoch_age_ns if lagging else None,
             options=tuple(f"--{name}={value}" for name, value in sorted(self._spec.options.items())),
             primary=self._primary,
             replica=self._secondary,
@@ -260,7 +262,7 @@ class _GuestView:
         if replica and replica.state is ReplicaState.STANDBY:
             return GuestState.UNPROTECTED, _agent_down(owner, f"The loss of {standby} would block the guest's output.")
         if replica and replica.state in _TAKING_OVER:
-            return self._pending("failing-over", f"{owner} is unreachable. Failing over to {standby}.")
+            return self._failing_over(f"{owner} is unreachable. Failing over to {standby}.")
         return GuestState.BLOCKED, Problem(
             "owner-unreachable",
             f"{owner} is unreachable, and no reachable host has a current replica.",
@@ -270,7 +272,7 @@ class _GuestView:
     def _not_running(self, owner: GuestReport) -> _Verdict:
         name = self._owner_name
         if (replica := self._replica) and replica.state in _TAKING_OVER:
-            return self._pending("failing-over", f"Failing over to {self._standby_name}.")
+            return self._failing_over(f"Failing over to {self._standby_name}.")
         if owner.problem:
             return GuestState.BLOCKED, owner.problem
         if self.record.cause is Cause.PROTECT and owner.stored is None:  # the owner does not report the guest yet
@@ -319,6 +321,14 @@ class _GuestView:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
         # The owner's problem may be a failed switchover. A lost quorum is shown once, for the whole cluster.
         return GuestState.PROTECTED, None if self._obstacle("") else owner.problem
+
+    def _failing_over(self, message: str) -> _Verdict:
+        """Return the verdict for a standby that has lost the owner. A defective replica waits for an operator."""
+        status = self._secondary
+        if status and (defect := status.suspect or (status.secondary_vm and status.secondary_vm.lost)):
+            hint = f"Run `checkpointd runbook {'failed' if status.suspect else defect.code}`."
+            return GuestState.BLOCKED, Problem(defect.code, f"{self._standby_name}: {defect.message}", hint)
+        return self._pending("failing-over", message)
 
     def _pending(self, code: str, message: str) -> _Verdict:
         """Return the verdict for a guest that serves no client until a swap has succeeded."""

@@ -125,6 +125,17 @@ void ck_bitmap_trim(struct ck_bitmap *b)
         b->words[b->nr_bits / 64] &= UINT64_MAX >> (64 - b->nr_bits % 64);
 }
 
+void ck_bitmap_select(struct ck_bitmap *into, const struct ck_bitmap *from, const struct ck_bitmap *other, bool common)
+{
+    uint64_t end = ck_bitmap_blocks(from->nr_bits), invert = common ? 0 : UINT64_MAX;
+
+    for (uint64_t block = ck_bitmap_next_block(from, 0); block < end; block = ck_bitmap_next_block(from, block + 1)) {
+        for (uint64_t i = block * CK_BLOCK_WORDS; i < (block + 1) * CK_BLOCK_WORDS; i++)
+            into->words[i] = from->words[i] & (other->words[i] ^ invert);
+        into->blocks[block / 64] |= UINT64_C(1) << (block % 64);
+    }
+}
+
 void ck_bitmap_loaded(struct ck_bitmap *b)
 {
     for (uint64_t block = 0; block < nr_blocks(b); block++)

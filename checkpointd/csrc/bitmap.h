@@ -97,6 +97,10 @@ void ck_bitmap_clear(struct ck_bitmap *bitmap);
 /* Add all bits of `from`, which has the same size. */
 void ck_bitmap_or(struct ck_bitmap *into, const struct ck_bitmap *from);
 
+/* Fill the empty bitmap `into` with the bits of `from` that are in `other` if `common`, and otherwise with those that
+ * are not. All three have the same size. */
+void ck_bitmap_select(struct ck_bitmap *into, const struct ck_bitmap *from, const struct ck_bitmap *other, bool common);
+
 /* Trim the bitmap and rebuild its summary, after the words were written directly. */
 void ck_bitmap_loaded(struct ck_bitmap *bitmap);
 

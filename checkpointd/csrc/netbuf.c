@@ -5,11 +5,16 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <linux/if_ether.h>
+#include <linux/if_packet.h>
+#include <linux/virtio_net.h>
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/eventfd.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include "backlog.h"
@@ -22,6 +27,9 @@
 
 /* Maximum frame size in bytes: a GSO frame of 64 KiB, its protocol headers, and the tap's header. */
 #define FRAME_MAX 70000u
+/* Bytes of a VLAN tag, and of the two MAC addresses before it. */
+#define VLAN_TAG 4u
+#define ADDRESSES (2u * ETH_ALEN)
 /* Frames read from one tap before the next tap is served. */
 #define BURST 64
 /* Bytes. The threads need 10 KiB, and the C library puts the thread-local storage of all libraries there. */
@@ -31,6 +39,8 @@
 struct tap {
     uint32_t number;    /* never reused; the tap is at taps[number % CK_NETBUF_TAPS] */
     int fd;             /* -1: no tap here */
+    int capture;        /* see ck_netbuf_set_capture() */
+    uint16_t interface;
     uint64_t dropped;
 };
 
@@ -55,6 +65,7 @@ struct ck_netbuf {
     pthread_mutex_t lock;
     pthread_cond_t changed;
     struct worker reader, transmitter;
+    uint8_t input[VLAN_TAG + FRAME_MAX];    /* the reader's buffer for a captured frame */
 };
 
 /* ---- both threads ---- */
@@ -83,16 +94,71 @@ static void read_tap(struct ck_netbuf *netbuf, struct tap *tap, int fd)
 
         if (n < 0 && errno == EAGAIN)
             return;
-        if (n < 0 ? errno != EINTR : !ck_packet_ring_put(netbuf->ring, (uint32_t)n, tap->number))
+        if (n < 0 ? errno != EINTR : !ck_packet_ring_put(netbuf->ring, (uint32_t)n, tap->number, tap->interface))
             ADD(tap->dropped, 1);
     }
 }
 
-/* Fill `fds` with the taps, followed by `reader_wake`. Returns the number of taps. */
-static nfds_t list_taps(struct ck_netbuf *netbuf, struct pollfd *fds, struct tap **taps)
+/* Insert the VLAN tag that the kernel keeps beside a frame. `frame` has VLAN_TAG unused bytes before its addresses. */
+static void insert_tag(struct virtio_net_hdr_v1 *header, uint8_t *frame, const struct tpacket_auxdata *aux)
+{
+    uint16_t protocol = aux->tp_status & TP_STATUS_VLAN_TPID_VALID ? aux->tp_vlan_tpid : ETH_P_8021Q;
+    uint16_t tag[] = { htobe16(protocol), htobe16(aux->tp_vlan_tci) };
+
+    memmove(frame, frame + VLAN_TAG, ADDRESSES);
+    memcpy(frame + ADDRESSES, tag, VLAN_TAG);
+    if (header->flags & VIRTIO_NET_HDR_F_NEEDS_CSUM)
+        header->csum_start = (uint16_t)(header->csum_start + VLAN_TAG);
+    if (header->hdr_len)
+        header->hdr_len = (uint16_t)(header->hdr_len + VLAN_TAG);
+}
+
+static void read_capture(struct ck_netbuf *netbuf, const struct tap *tap, int fd)
+{
+    for (int i = 0; i < BURST; i++) {
+        /* A packet socket's header is a tap's without the last field. */
+        struct virtio_net_hdr_v1 header = { 0 };
+        uint8_t *frame = netbuf->input + sizeof header + VLAN_TAG;
+        struct iovec parts[] = { { &header, sizeof(struct virtio_net_hdr) }, { frame, FRAME_MAX - sizeof header } };
+        struct tpacket_auxdata aux = { 0 };
+        union { struct cmsghdr header; uint8_t bytes[CMSG_SPACE(sizeof aux)]; } control;
+        struct msghdr message = {
+            .msg_iov = parts, .msg_iovlen = 2, .msg_control = &control, .msg_controllen = sizeof control
+        };
+        ssize_t n = recvmsg(fd, &message, 0);
+
+        if (n < 0 && errno == EAGAIN)
+            return;
+        /* An error is reported once: the interface went down, or the header cannot describe a frame's offload state. */
+        if (n < (ssize_t)(parts[0].iov_len + ETH_HLEN) || message.msg_flags & MSG_TRUNC)
+            continue;
+        size_t bytes = (size_t)n - parts[0].iov_len;
+
+        if (CMSG_FIRSTHDR(&message))
+            memcpy(&aux, CMSG_DATA(&control.header), sizeof aux);
+        if (aux.tp_status & TP_STATUS_VLAN_VALID) {
+            frame -= VLAN_TAG;
+            bytes += VLAN_TAG;
+            insert_tag(&header, frame, &aux);
+        }
+        memcpy(frame - sizeof header, &header, sizeof header);
+        ck_packet_ring_mirror_input(netbuf->ring, tap->interface, frame - sizeof header,
+                                    (uint32_t)(sizeof header + bytes));
+    }
+}
+
+/* Fill `fds` with the capture sockets, the taps, and `reader_wake`. Input comes first, because output responds to it.
+ * Returns the index of `reader_wake`, and stores the number of capture sockets in *captures. */
+static nfds_t list_taps(struct ck_netbuf *netbuf, struct pollfd *fds, struct tap **taps, nfds_t *captures)
 {
     nfds_t nr = 0;
 
+    for (struct tap *tap = netbuf->taps; tap < netbuf->taps + CK_NETBUF_TAPS; tap++) {
+        fds[nr] = (struct pollfd){ .fd = LOAD(tap->capture), .events = POLLIN };
+        taps[nr] = tap;
+        nr += fds[nr].fd >= 0;
+    }
+    *captures = nr;
     for (struct tap *tap = netbuf->taps; tap < netbuf->taps + CK_NETBUF_TAPS; tap++) {
         fds[nr] = (struct pollfd){ .fd = LOAD(tap->fd), .events = POLLIN };
         taps[nr] = tap;
@@ -105,23 +171,26 @@ static nfds_t list_taps(struct ck_netbuf *netbuf, struct pollfd *fds, struct tap
 static void *read_frames(void *argument)
 {
     struct ck_netbuf *netbuf = argument;
-    struct pollfd fds[CK_NETBUF_TAPS + 1];
-    struct tap *taps[CK_NETBUF_TAPS];
+    struct pollfd fds[2 * CK_NETBUF_TAPS + 1];
+    struct tap *taps[2 * CK_NETBUF_TAPS];
     uint64_t listed = UINT64_MAX;   /* the round in which `fds` was made */
-    nfds_t nr = 0;
+    nfds_t nr = 0, captures = 0;
 
     while (!LOAD(netbuf->stop)) {
         uint64_t round = LOAD(netbuf->round);
 
         if (round != listed) {
-            nr = list_taps(netbuf, fds, taps);
+            nr = list_taps(netbuf, fds, taps, &captures);
             listed = round;
             publish(netbuf, &netbuf->reader.started, round);
         }
         /* Do not sleep until this round has found the taps empty. */
         if (poll(fds, nr + 1, netbuf->reader.idle == round ? -1 : 0) == 0)
             publish(netbuf, &netbuf->reader.idle, round);
-        for (nfds_t i = 0; i < nr; i++)
+        for (nfds_t i = 0; i < captures; i++)
+            if (fds[i].revents)
+                read_capture(netbuf, taps[i], fds[i].fd);
+        for (nfds_t i = captures; i < nr; i++)
             if (fds[i].revents & (POLLERR | POLLNVAL))
                 fds[i].fd = -1;     /* its interface was deleted; the owner removes the tap */
             else if (fds[i].revents)
@@ -200,7 +269,7 @@ int ck_netbuf_flush(struct ck_netbuf *netbuf, int64_t timeout_ns)
     return rc ? rc : await(netbuf, &netbuf->transmitter.idle, deadline);
 }
 
-int64_t ck_netbuf_add(struct ck_netbuf *netbuf, int fd)
+int64_t ck_netbuf_add(struct ck_netbuf *netbuf, int fd, uint16_t interface)
 {
     int flags = fcntl(fd, F_GETFL);
 
@@ -211,6 +280,7 @@ int64_t ck_netbuf_add(struct ck_netbuf *netbuf, int fd)
 
         if (tap->fd >= 0)
             continue;
+        tap->interface = interface;
         STORE(tap->dropped, 0);
         STORE(tap->number, netbuf->last);
         STORE(tap->fd, fd);
@@ -228,10 +298,28 @@ void ck_netbuf_remove(struct ck_netbuf *netbuf, uint32_t number)
 
     if (fd < 0)
         return;
+    ck_netbuf_set_capture(netbuf, number, -1);
     STORE(tap->fd, -1);
     await(netbuf, &netbuf->reader.started, 0);
     await(netbuf, &netbuf->transmitter.started, 0);
     close(fd);
+}
+
+void ck_netbuf_set_mirror(struct ck_netbuf *netbuf, int fd)
+{
+    ck_packet_ring_set_mirror(netbuf->ring, fd);
+}
+
+void ck_netbuf_set_capture(struct ck_netbuf *netbuf, uint32_t number, int fd)
+{
+    struct tap *tap = tap_of(netbuf, number);
+    int old = tap ? __atomic_exchange_n(&tap->capture, fd, __ATOMIC_SEQ_CST) : fd;
+
+    if (old < 0 && fd < 0)
+        return;
+    await(netbuf, &netbuf->reader.started, 0);
+    if (old >= 0)
+        close(old);
 }
 
 uint64_t ck_netbuf_dropped(struct ck_netbuf *netbuf, uint32_t number)
@@ -268,6 +356,12 @@ void ck_netbuf_release(struct ck_netbuf *netbuf, uint64_t closed)
     ck_packet_ring_wake(netbuf->ring);
 }
 
+void ck_netbuf_release_frames(struct ck_netbuf *netbuf, uint64_t epoch, uint64_t count)
+{
+    ck_packet_ring_release_frames(&netbuf->state, epoch, count);
+    ck_packet_ring_wake(netbuf->ring);
+}
+
 void ck_netbuf_unplug(struct ck_netbuf *netbuf)
 {
     ck_packet_ring_unplug(&netbuf->state);
@@ -299,7 +393,7 @@ int ck_netbuf_new(uint64_t limit_bytes, struct ck_netbuf **out)
     if (!netbuf)
         return -ENOMEM;
     for (uint32_t i = 0; i < CK_NETBUF_TAPS; i++)
-        netbuf->taps[i].fd = -1;
+        netbuf->taps[i].fd = netbuf->taps[i].capture = -1;
     pthread_mutex_init(&netbuf->lock, NULL);
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
@@ -339,9 +433,12 @@ void ck_netbuf_free(struct ck_netbuf *netbuf)
         ck_packet_ring_wake(netbuf->ring);
         pthread_join(netbuf->transmitter.thread, NULL);
     }
-    for (uint32_t i = 0; i < CK_NETBUF_TAPS; i++)
+    for (uint32_t i = 0; i < CK_NETBUF_TAPS; i++) {
         if (netbuf->taps[i].fd >= 0)
             close(netbuf->taps[i].fd);
+        if (netbuf->taps[i].capture >= 0)
+            close(netbuf->taps[i].capture);
+    }
     if (netbuf->reader_wake >= 0)
         close(netbuf->reader_wake);
     if (netbuf->backlog >= 0)

@@ -4,11 +4,13 @@
 
 #include <errno.h>
 #include <poll.h>
+#include <sched.h>
 #include <stddef.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/eventfd.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include "event.h"
@@ -16,6 +18,17 @@
 #define LOAD(word) __atomic_load_n(&(word), __ATOMIC_SEQ_CST)
 #define STORE(word, value) __atomic_store_n(&(word), (value), __ATOMIC_SEQ_CST)
 #define ADD(word, value) __atomic_fetch_add(&(word), (value), __ATOMIC_SEQ_CST)
+
+/* A packed word has 24 bits for the frame number, and 40 for the epoch (34 years at 1 ms). Neither wraps: a frame
+ * beyond these limits is released only with its epoch. */
+#define NUMBER_BITS 24
+#define NUMBER_MAX ((1ull << NUMBER_BITS) - 1)
+#define EPOCH_MAX (UINT64_MAX >> NUMBER_BITS)
+
+/* The writer and the reader each count the frames that pass them, so a frame need not store its number. */
+struct frame_count {
+    uint64_t epoch, number;     /* of the last frame that was not sent while unplugged */
+};
 
 /*
  * Positions increase monotonically, and position % lap is the offset in memory. A lap ends where a frame of maximum
@@ -32,15 +45,21 @@ struct ck_packet_ring {
     uint64_t most;              /* maximum size of a frame in bytes, including its struct ck_frame */
     int wake_fd, pending_fd;
 
+    int mirror_fd;              /* changes only while `mirroring` and `mirror_users` are 0 */
+    uint32_t mirroring;
+    uint32_t mirror_users;      /* threads that may be using `mirror_fd` */
+
     /* Owned by the writer. The reader loads `head` first, then `left`. */
     uint64_t head;
     uint64_t left;              /* the frame after this position is at the start of the next lap */
     uint64_t reserved;             /* position of the last reservation */
     uint64_t signalled;              /* the last epoch for which `pending_fd` was signalled */
+    struct frame_count written;
 
     /* Owned by the reader. */
     uint64_t tail __attribute__((aligned(64)));     /* in a separate cache line: both threads write constantly */
     uint32_t asleep;            /* the reader has to be woken */
+    struct frame_count popped;
 };
 
 static uint64_t size_of(uint64_t bytes)
@@ -58,7 +77,32 @@ static uint64_t next_lap(const struct ck_packet_ring *ring, uint64_t position)
     return (position / ring->lap + 1) * ring->lap;
 }
 
+/* Return the number of the next frame, which belongs to `epoch`. */
+static uint64_t next_number(const struct frame_count *count, uint64_t epoch)
+{
+    return count->epoch == epoch ? count->number + 1 : 1;
+}
+
+static void count_frame(struct frame_count *count, uint64_t epoch)
+{
+    if (epoch)
+        *count = (struct frame_count){ epoch, next_number(count, epoch) };
+}
+
+/* Packed words are ordered like their frames. 0 stands for no frame. */
+static uint64_t pack(uint64_t epoch, uint64_t number)
+{
+    return epoch > EPOCH_MAX ? 0 : epoch << NUMBER_BITS | (number < NUMBER_MAX ? number : NUMBER_MAX);
+}
+
 /* ---- the state ---- */
+
+static void raise_to(uint64_t *word, uint64_t value)
+{
+    uint64_t old = LOAD(*word);
+
+    while (value > old && !__atomic_compare_exchange_n(word, &old, value, false, __ATOMIC_SEQ_CST, __ATOMIC_SEQ_CST)) { }
+}
 
 void ck_packet_ring_init_state(struct ck_packet_ring_state *state, uint64_t limit_bytes)
 {
@@ -79,13 +123,16 @@ void ck_packet_ring_plug(struct ck_packet_ring_state *state)
 void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed)
 {
     uint64_t last = LOAD(state->open_epoch) - 1;
-    uint64_t released = LOAD(state->released);
 
-    if (closed > last)
-        closed = last;
-    while (closed > released
-           && !__atomic_compare_exchange_n(&state->released, &released, closed, false, __ATOMIC_SEQ_CST,
-                                           __ATOMIC_SEQ_CST)) { }
+    raise_to(&state->released, closed < last ? closed : last);
+}
+
+void ck_packet_ring_release_frames(struct ck_packet_ring_state *state, uint64_t epoch, uint64_t count)
+{
+    uint64_t vouched = pack(epoch, count);
+
+    if (vouched <= LOAD(state->numbered))
+        raise_to(&state->vouched, vouched);
 }
 
 /* The writer loads the epoch first, then `plugged`. A frame that gets the new epoch therefore finds the ring unplugged,
@@ -111,6 +158,7 @@ int ck_packet_ring_new(struct ck_packet_ring_state *state, uint32_t most, struct
     ring->capacity = (ring->limit + 15) / 16 * 16 + 2 * ring->most;
     for (ring->lap = 1; ring->lap < ring->capacity; ring->lap *= 2) { }
     ring->left = UINT64_MAX;
+    ring->mirror_fd = -1;
     ring->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     ring->pending_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     /* Pages are populated on first use. */
@@ -135,6 +183,7 @@ void ck_packet_ring_free(struct ck_packet_ring *ring)
         close(ring->wake_fd);
     if (ring->pending_fd >= 0)
         close(ring->pending_fd);
+    ck_packet_ring_set_mirror(ring, -1);
     free(ring);
 }
 
@@ -153,6 +202,38 @@ void ck_packet_ring_wake(struct ck_packet_ring *ring)
     event_signal(ring->wake_fd);
 }
 
+/* ---- the packet mirror ---- */
+
+void ck_packet_ring_set_mirror(struct ck_packet_ring *ring, int fd)
+{
+    STORE(ring->mirroring, 0);
+    while (LOAD(ring->mirror_users))    /* for one non-blocking send */
+        sched_yield();
+    if (ring->mirror_fd >= 0)
+        close(ring->mirror_fd);
+    ring->mirror_fd = fd;
+    STORE(ring->mirroring, fd >= 0);
+}
+
+static void mirror(struct ck_packet_ring *ring, struct ck_mirror_record record, const void *data)
+{
+    struct iovec parts[] = { { &record, sizeof record }, { (void *)(uintptr_t)data, record.bytes } };
+    struct msghdr message = { .msg_iov = parts, .msg_iovlen = 2 };
+
+    ADD(ring->mirror_users, 1);
+    /* Check again: only now does ck_packet_ring_set_mirror() wait for this thread. */
+    if (LOAD(ring->mirroring) && sendmsg(ring->mirror_fd, &message, MSG_DONTWAIT | MSG_NOSIGNAL) < 0 && errno == EPIPE)
+        STORE(ring->mirroring, 0);
+    ADD(ring->mirror_users, -1u);
+}
+
+void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, const void *data, uint32_t bytes)
+{
+    if (LOAD(ring->mirroring))
+        mirror(ring, (struct ck_mirror_record){ CK_MIRROR_INPUT, interface, bytes, LOAD(ring->state->open_epoch), 0 },
+               data);
+}
+
 /* ---- the writer ---- */
 
 void *ck_packet_ring_reserve(struct ck_packet_ring *ring)
@@ -167,7 +248,7 @@ void *ck_packet_ring_reserve(struct ck_packet_ring *ring)
     return frame_at(ring, ring->reserved)->data;
 }
 
-bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t source)
+bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t source, uint16_t interface)
 {
     struct ck_packet_ring_state *state = ring->state;
     struct ck_frame *frame = frame_at(ring, ring->reserved);
@@ -188,6 +269,14 @@ bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t so
     if (ring->reserved != ring->head)
         STORE(ring->left, ring->head);
     STORE(ring->head, ring->reserved + size);
+    count_frame(&ring->written, epoch);
+    if (epoch) {
+        __atomic_store_n(&state->numbered, pack(epoch, ring->written.number), __ATOMIC_RELEASE);
+        /* Last, so that a vouch finds the frame. Only this thread overwrites it, even if it is already popped. */
+        if (LOAD(ring->mirroring))
+            mirror(ring, (struct ck_mirror_record){ CK_MIRROR_OUTPUT, interface, bytes, epoch, ring->written.number },
+                   frame->data);
+    }
     if (epoch <= LOAD(state->released)) {
         if (LOAD(ring->asleep))
             ck_packet_ring_wake(ring);
@@ -206,14 +295,21 @@ static uint64_t oldest(const struct ck_packet_ring *ring)
     return ring->tail == LOAD(ring->left) ? next_lap(ring, ring->tail) : ring->tail;
 }
 
+/* Return whether ck_packet_ring_release_frames() has released the oldest frame, which belongs to `epoch`. */
+static bool is_vouched(const struct ck_packet_ring *ring, uint64_t epoch)
+{
+    uint64_t vouched = LOAD(ring->state->vouched);
+
+    return epoch && vouched >> NUMBER_BITS == epoch && next_number(&ring->popped, epoch) <= (vouched & NUMBER_MAX);
+}
+
 const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *ring)
 {
     if (LOAD(ring->head) == ring->tail)
         return NULL;
     const struct ck_frame *frame = frame_at(ring, oldest(ring));
 
-    /* Checked per frame, so that releasing single frames can be added later. */
-    return frame->epoch <= LOAD(ring->state->released) ? frame : NULL;
+    return frame->epoch <= LOAD(ring->state->released) || is_vouched(ring, frame->epoch) ? frame : NULL;
 }
 
 void ck_packet_ring_pop(struct ck_packet_ring *ring, bool sent)
@@ -222,6 +318,7 @@ void ck_packet_ring_pop(struct ck_packet_ring *ring, bool sent)
     uint64_t at = oldest(ring);
     uint64_t size = size_of(frame_at(ring, at)->bytes);
 
+    count_frame(&ring->popped, frame_at(ring, at)->epoch);
     STORE(ring->tail, at + size);
     /* After `tail`: the writer relies on the space that this frees. */
     ADD(state->buffered_bytes, -size);

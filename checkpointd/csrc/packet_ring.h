@@ -8,6 +8,9 @@
  * assigned to the next epoch, which only delays it. A frame is never assigned to an earlier epoch.
  *
  * The ring is bounded in bytes. A frame that does not fit is dropped and counted, never released early.
+ *
+ * For COLO, the buffered frames of each epoch are numbered from 1, and a prefix of them can be released before the
+ * epoch is. A mirror socket receives a copy of each numbered frame (net/packet_mirror.py).
  */
 #ifndef CHECKPOINTD_PACKET_RING_H
 #define CHECKPOINTD_PACKET_RING_H
@@ -20,6 +23,9 @@ struct ck_packet_ring_state {
     uint64_t plugged;           /* 1: frames are buffered until released. 0: they pass immediately */
     uint64_t open_epoch;        /* the epoch of newly sent frames; starts at 1 */
     uint64_t released;          /* frames of all epochs up to this one may be transmitted */
+    /* An epoch and a frame number, packed into one word so that they change together. */
+    uint64_t numbered;          /* the newest numbered frame */
+    uint64_t vouched;           /* the frames of this epoch up to this number may be transmitted */
     uint64_t buffered_frames;
     uint64_t buffered_bytes;    /* ring memory in use, including each struct ck_frame */
     uint64_t limit_bytes;
@@ -37,6 +43,9 @@ void ck_packet_ring_plug(struct ck_packet_ring_state *state);
 /* Release all closed epochs up to and including `closed`. After this and after ck_packet_ring_unplug(), wake the reader
  * with ck_packet_ring_wake() or through ck_packet_ring_wake_fd(). */
 void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed);
+/* Release the first `count` frames of `epoch`, which may be open. They follow the frames of earlier epochs, which this
+ * does not release. Does nothing if it names a frame beyond the newest one. Wake the reader afterwards. */
+void ck_packet_ring_release_frames(struct ck_packet_ring_state *state, uint64_t epoch, uint64_t count);
 /* Release all frames and stop buffering. */
 void ck_packet_ring_unplug(struct ck_packet_ring_state *state);
 
@@ -66,8 +75,9 @@ void ck_packet_ring_wake(struct ck_packet_ring *ring);
 
 /* Writer: return a buffer of `most` bytes for the next frame. Never fails. */
 void *ck_packet_ring_reserve(struct ck_packet_ring *ring);
-/* Writer: commit the frame in that buffer. False: it exceeds the limit, and was dropped and counted. */
-bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t source);
+/* Writer: commit the frame in that buffer. False: it exceeds the limit, and was dropped and counted, without a number.
+ * `interface` is for the frame's mirror record. */
+bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t source, uint16_t interface);
 
 /* Reader: return the oldest frame if it is released, else NULL. It stays in the ring until ck_packet_ring_pop(). */
 const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *ring);
@@ -75,5 +85,27 @@ const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *ring);
 void ck_packet_ring_pop(struct ck_packet_ring *ring, bool sent);
 /* Reader: sleep until a frame is released, or until ck_packet_ring_wake(). */
 void ck_packet_ring_wait(struct ck_packet_ring *ring);
+
+/* ---- the packet mirror ---- */
+
+#define CK_MIRROR_INPUT 1
+#define CK_MIRROR_OUTPUT 2
+
+/* Precedes the frame in each message on the mirror socket. See MirrorRecord in net/packet_mirror.py. */
+struct ck_mirror_record {
+    uint16_t kind;
+    uint16_t interface;
+    uint32_t bytes;
+    uint64_t epoch;
+    uint64_t number;
+};
+
+/* Close the mirror socket, if any, and take ownership of the SOCK_SEQPACKET socket `fd`; -1: none. A record that the
+ * socket cannot take immediately is lost. Mirroring also stops once the peer is closed.
+ *
+ * Any thread may call this while frames are written, but only one at a time. */
+void ck_packet_ring_set_mirror(struct ck_packet_ring *ring, int fd);
+/* Mirror a frame that the guest receives. Does nothing without a mirror. Any thread may call this. Never blocks. */
+void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, const void *data, uint32_t bytes);
 
 #endif

@@ -30,6 +30,16 @@ static void roll_back(const struct ck_capture_request *q, struct ck_capture_resu
     out->cursor = q->cursor;
 }
 
+static int merge_log(const struct ck_hypervisor *hypervisor, struct ck_bitmap *pending, int mode)
+{
+    int rc = hypervisor->harvest(hypervisor->domain, pending, mode);
+
+    if (rc < 0 && rc != -EAGAIN)
+        ck_bitmap_fill(pending); /* the log is lost: any page may be dirty */
+    ck_bitmap_trim(pending);
+    return rc;
+}
+
 /* Invalidate stale mappings, and merge the hypervisor's dirty log into `pending`. */
 static bool harvest(const struct ck_capture_request *q, struct ck_capture_result *out, int mode)
 {
@@ -42,10 +52,7 @@ static bool harvest(const struct ck_capture_request *q, struct ck_capture_result
     ck_mappings_take_changed(cache, q->pending);
     if (changes < 0)
         return ck_fail(out, CK_STEP_P2M, changes);
-    rc = hypervisor->harvest(hypervisor->domain, q->pending, mode);
-    if (rc < 0 && rc != -EAGAIN)
-        ck_bitmap_fill(q->pending); /* the log is lost: any page may be dirty */
-    ck_bitmap_trim(q->pending);
+    rc = merge_log(hypervisor, q->pending, mode);
     if (rc)
         return ck_fail(out, CK_STEP_HARVEST, rc);
     out->dirty = ck_bitmap_count(q->pending);
@@ -261,6 +268,12 @@ void ck_precopy(const struct ck_capture_request *q, struct ck_capture_result *ou
     out->stage_ns = lap(&mark);
     ck_mappings_take_changed(q->mappings, q->pending); /* changes during this iteration */
     out->remaining = ck_bitmap_count(q->pending);
+}
+
+uint64_t ck_count_dirty(void *table, struct ck_bitmap *pending)
+{
+    merge_log(table, pending, CK_HARVEST_PEEK);
+    return ck_bitmap_count(pending);
 }
 
 int ck_resume_late(void *table)

@@ -87,4 +87,8 @@ void ck_precopy(const struct ck_capture_request *request, struct ck_capture_resu
  * errno. `table` is a struct ck_hypervisor. */
 int ck_resume_late(void *table);
 
+/* Merge the dirty log into `pending` without clearing it, while the guest runs. Returns the bits in `pending`. A lost
+ * log sets them all, and the next harvest reports the error. */
+uint64_t ck_count_dirty(void *table, struct ck_bitmap *pending);
+
 #endif

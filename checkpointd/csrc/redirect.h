@@ -27,7 +27,7 @@ int ck_redirect_pass(char *log, uint32_t log_size);
 int ck_redirect_return(uint32_t guest, char *log, uint32_t log_size);
 
 /* For the tap's egress: pass only frames from ck_redirect_to_tap(). Others come from programs on the host that send on
- * every interface, and are dropped. */
+ * every interface, and are dropped. Also for the egress of an isolated vif, where the secondary marks its frames. */
 int ck_redirect_tap_egress(char *log, uint32_t log_size);
 
 /* Return the number of tcx programs (Linux 6.6 and later) that run before the ingress filters of the interface `guest`,

@@ -54,6 +54,8 @@ LAST_DOMID = 0x7FEF  # DOMID_FIRST_RESERVED - 1 (xen/include/public/xen.h)
 HEARTBEATS_MISSED = 3
 # The peer timeout is at least this many round trips: one to retransmit a lost packet, two more if it is lost again.
 ROUND_TRIPS_LOST = 3
+# ns, by --mode. A Remus failover loses up to this much of the guest's work. A secondary VM repeats that work.
+DEFAULT_MAX_INTERVAL = {"remus": 1_000_000_000, "colo": 10_000_000_000}
 
 NAMESPACE = text_value(
     "NAME", r"[A-Za-z0-9][A-Za-z0-9._-]{0,31}", "a name of at most 32 letters, digits, '.', '_' or '-'"
@@ -158,6 +160,7 @@ class PrimaryOptions(CommonOptions):
         "domid",
         "uuid",
         "secondary",
+        "mode",
         "interval",
         "on_peer_loss",
         "max_output_delay",
@@ -172,6 +175,13 @@ class PrimaryOptions(CommonOptions):
     uuid: str | None = setting(uuid_value(), "", "select the guest by UUID, which is stable across reboots")
     namespace: str = setting(NAMESPACE, "primary", "namespace of an embedded guest (`checkpointd guest --namespace`)")
     secondary: SecondaryAddress = setting(endpoint(CONTROL_PORT, BULK_PORT), "127.0.0.1", "address of the secondary")
+    mode: str | None = setting(
+        choice("remus", "colo"),
+        "",
+        "remus: network output waits for the next checkpoint; colo: the secondary also runs the guest, and output "
+        "leaves as soon as both have produced it. COLO falls back to Remus at --interval while that is faster. "
+        "By default remus; after a failover or a switchover, the mode that the guest had on the other host",
+    )
     interval: int | None = setting(
         duration_or_auto("5ms", "10s"),
         "100ms",
@@ -183,7 +193,12 @@ class PrimaryOptions(CommonOptions):
         "take a checkpoint as soon as the guest sends a packet, so that replies leave within milliseconds: on average "
         "at most one per --interval, and at least one per --max-interval",
     )
-    max_interval: int = setting(duration("5ms", "10s"), "1s", "with --on-demand: maximum time between two checkpoints")
+    max_interval: int | None = setting(
+        duration("5ms", "10m"),
+        "",
+        "maximum time between two checkpoints; by default 1s with --on-demand, and 10s with --mode colo. Only that "
+        "mode allows more than 10s, up to --ack-timeout and half of --stall-timeout",
+    )
     max_overhead: float | None = setting(
         percentage(0.1, 50),
         "",
@@ -297,6 +312,23 @@ class PrimaryOptions(CommonOptions):
         f"address and port of /metrics, /livez and /readyz; auto: {PRIMARY_METRICS_BASE} + domain ID",
     )
 
+    def _colo_contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
+        if self.interval is None:
+            yield ("mode", "interval"), "--mode colo requires a fixed --interval, which limits how long output waits"
+        if self.on_demand:
+            yield ("mode", "on_demand"), "--mode colo already takes checkpoints on demand. Remove --on-demand"
+        if self.unsafe_output:
+            yield ("mode", "unsafe_output"), "--mode colo cannot compare output that is not buffered"
+        if self.unsafe_disk:
+            yield ("mode", "unsafe_disk"), "with --mode colo, both VMs would write to a disk that is not replicated"
+        if self.max_interval and self.ack_timeout < self.max_interval:
+            yield ("max_interval", "ack_timeout"), "--ack-timeout must be at least --max-interval. Increase it too"
+        if self.max_interval and self.stall_timeout < 2 * self.max_interval:
+            yield (
+                ("max_interval", "stall_timeout"),
+                "--stall-timeout must be at least twice --max-interval. Increase it too",
+            )
+
     def contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
         selectors = ("guest", "domid", "uuid")
         given = tuple(name for name in selectors if getattr(self, name) is not None)
@@ -315,7 +347,12 @@ class PrimaryOptions(CommonOptions):
             yield ("interval", "max_overhead"), "--max-overhead requires --interval auto or --on-demand"
         if self.on_demand and self.interval is None:
             yield ("on_demand", "interval"), "--on-demand requires a fixed --interval, not auto"
-        if self.on_demand and self.interval is not None and self.max_interval < self.interval:
+        if self.mode == "colo":
+            yield from self._colo_contradictions()
+        longest = self.max_interval or DEFAULT_MAX_INTERVAL[self.mode or "remus"]
+        if self.mode != "colo" and longest > DEFAULT_MAX_INTERVAL["colo"]:
+            yield ("max_interval", "mode"), "more than 10s requires --mode colo"
+        if (self.on_demand or self.mode == "colo") and self.interval is not None and longest < self.interval:
             yield ("max_interval", "interval"), "--max-interval must not be less than --interval"
         if self.interval is not None and self.ack_timeout < self.interval:
             yield ("ack_timeout", "interval"), "the timeout must be at least one interval"

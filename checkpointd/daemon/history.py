@@ -32,6 +32,8 @@ FILE_LIMIT = 1 << 20
 TEXT_LIMIT = 600  # characters of a reason, and of a name
 QUEUE_LIMIT = 1000  # events queued while the disk is blocked; further events are dropped
 CLOSE_TIMEOUT = 2.0  # s; how long a blocked disk may delay a daemon's exit
+# In the events of a primary with --mode colo: the mode in effect, or the window after the loss of a secondary VM.
+COLO_STATES = ("colo", "remus", "vm-lost")
 
 
 @dataclass(frozen=True, slots=True)

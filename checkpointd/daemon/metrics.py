@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 import time
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from prometheus_client import (
@@ -25,7 +26,15 @@ from prometheus_client import (
 )
 
 from checkpointd import __version__
-from checkpointd.daemon.status import INACTIVE_STATES, PROTECTED_STATES, ReplicaDiskStatus, ScrubStatus
+from checkpointd.daemon.status import (
+    INACTIVE_STATES,
+    PROTECTED_STATES,
+    ColoStatus,
+    ReplicaDiskStatus,
+    ScrubStatus,
+    SecondaryVmStatus,
+)
+from checkpointd.wire.messages import Divergence
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -139,8 +148,8 @@ class Metrics:
     def _counter(self, name: str, text: str, *labels: str) -> Counter:
         return Counter(f"checkpointd_{name}_total", text, labels, registry=self.registry)
 
-    def _gauge(self, name: str, text: str) -> Gauge:
-        return Gauge(f"checkpointd_{name}", text, registry=self.registry)
+    def _gauge(self, name: str, text: str, *labels: str) -> Gauge:
+        return Gauge(f"checkpointd_{name}", text, labels, registry=self.registry)
 
 
 class GuestMetrics(Metrics):
@@ -199,6 +208,7 @@ def each(metric: MetricT, values: Sequence[str]) -> dict[str, MetricT]:
 
 # Buckets in seconds for output delay: a fraction of the interval, or much longer if the secondary is lost.
 DELAY_SECONDS = (*SECONDS[6:], 5.0, 10.0, 30.0, 60.0, 300.0)
+COLO_SECONDS = (*SECONDS[6:], 5.0, 9.0, 11.0)  # the last bucket has the checkpoints at the default --max-interval
 FAILOVER_SECONDS = (
     0.05,
     0.1,
@@ -218,6 +228,7 @@ PAGES = tuple(4.0**power for power in range(11))  # buckets in pages: from one p
 PHASES = ("suspend", "harvest", "stage", "context", "audit", "devices", "output", "resume")
 EPOCH_RESULTS = ("acked", "failed", "too-large", "abandoned")
 FAILOVER_REASONS = ("peer-timeout", "engine-lost")
+SECONDARY_VM_STATES = ("none", "creating", "rolling-back", "comparing", "diverged", "failed")
 FENCE_RESULTS = ("fenced", "failed")
 MAPPING_EVENTS = ("hits", "misses", "evicted", "invalidated")
 PAGE_KINDS = ("data", "zero", "unpopulated", "unchanged")
@@ -295,10 +306,62 @@ class PrimaryMetrics(GuestMetrics):
         self._switchover_failures = self._counter(
             "switchover_failures", "Switchovers that left the guest on this host."
         )
+        self._describe_colo()
         self.state(states[0])
+
+    def _describe_colo(self) -> None:
+        self._colo_enabled = self._gauge("colo_enabled", "1 with --mode colo.")
+        self._colo_active = self._gauge("colo_active", "1 if COLO is in effect, 0 if Remus is.")
+        self._colo_reason = Gauge(
+            "checkpointd_colo_inactive",
+            "1 for the reason why Remus is in effect despite --mode colo; absent otherwise.",
+            ["reason"],
+            registry=self.registry,
+        )
+        self._colo_reason_code: str | None = None
+        self._colo_fallbacks = CounterMirror(self._counter("colo_fallbacks", "Fallbacks from COLO to Remus."))
+        released = self._counter(
+            "colo_released_packets", "Packets released while a secondary VM was requested, by what released them.", "by"
+        )
+        self._colo_released = {by: CounterMirror(released.labels(by)) for by in ("comparison", "checkpoint")}
+        self._colo_divergences = self._counter("colo_divergences", "Divergences of the secondary VM.", "cause")
+        self._colo_divergences_of: dict[str, CounterMirror] = {}  # by cause; created on first use
+        self._colo_interval = self._seconds(
+            "colo_checkpoint_interval", "Time between two checkpoints while COLO is in effect.", COLO_SECONDS
+        )
+        self._colo_rollback = self._seconds("colo_rollback", "Time to roll the secondary VM back.", COLO_SECONDS)
+        self._colo_vm_lost = self._gauge(
+            "colo_vm_lost_seconds", "How long a failover has needed --force because the secondary VM has died; else 0."
+        )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {**self._identity, **labels}
+
+    def colo(self, status: ColoStatus) -> None:
+        """Record the state and the totals of COLO. Only one thread may call this."""
+        self._colo_enabled.set(1)
+        self._colo_active.set(status.mode == "colo")
+        if (code := status.reason.code if status.reason else None) != self._colo_reason_code:
+            self._colo_reason_code = code
+            self._colo_reason.clear()
+            if code is not None:
+                self._colo_reason.labels(code).set(1)
+        self._colo_fallbacks.set(status.fallbacks)
+        self._colo_released["comparison"].set(status.released_by_comparison)
+        self._colo_released["checkpoint"].set(status.released_by_checkpoint)
+        # Each cause starts at 0, because rate() cannot show the first increment of a new series.
+        for cause, total in {**dict.fromkeys(map(str, Divergence), 0), **status.divergences}.items():
+            if cause not in self._colo_divergences_of:
+                self._colo_divergences_of[cause] = CounterMirror(self._colo_divergences.labels(cause))
+            self._colo_divergences_of[cause].set(total)
+        self._colo_vm_lost.set((status.vm_lost_ns or 0) / NS)
+
+    def colo_checkpoint(self, nanoseconds: int) -> None:
+        """Count a checkpoint in COLO mode, `nanoseconds` after the previous one."""
+        self._colo_interval.observe(nanoseconds / NS)
+
+    def colo_rollback(self, nanoseconds: int) -> None:
+        self._colo_rollback.observe(nanoseconds / NS)
 
     def paused(self, result: CaptureResult) -> None:
         """Count a finished pause, whether or not it succeeded."""
@@ -477,9 +540,33 @@ class ReplicaMetrics(GuestMetrics):
         self._undo_overflowed = self._gauge(
             "disks_undo_log_overflowed", "1 if the replica disks are inconsistent and the resync cannot be rolled back."
         )
+        self._rollback = self._seconds(
+            "secondary_vm_rollback",
+            "Time from the start of a rollback until the secondary VM accepts input.",
+            buckets=DELAY_SECONDS,
+        )
+        self._vm_state = self._gauge("secondary_vm_state", "1 for the state of the secondary VM.", "state")
+        self._vm_vouched = self._gauge("secondary_vm_vouched", "1 if a failover would promote the secondary VM.")
+        self._vm_lost = self._gauge(
+            "secondary_vm_lost_seconds", "How long a failover has needed `--force` because the secondary VM has ended."
+        )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {"uuid": self._uuid, **labels}
+
+    def rollback(self, nanoseconds: int) -> None:
+        self._rollback.observe(nanoseconds / NS)
+
+    def follow_secondary_vm(self, status: Callable[[], SecondaryVmStatus | None], vouched: Callable[[], bool]) -> None:
+        """Call both functions at each scrape. `vouched` returns whether the VM is the copy to promote."""
+
+        def is_in(state: str) -> bool:
+            return state == (vm.state if (vm := status()) else "none")
+
+        for state in SECONDARY_VM_STATES:
+            self._vm_state.labels(state).set_function(partial(is_in, state))
+        self._vm_vouched.set_function(vouched)
+        self._vm_lost.set_function(lambda: (vm.lost_ns or 0) / NS if (vm := status()) else 0)
 
     def received(self, size: int) -> None:
         self._received.inc(size)

@@ -35,7 +35,7 @@ class GuestStatus:
     term: int = 0  # increases with each failover; the higher term owns the guest
     acked_epoch: int | None = None  # the last epoch that the secondary acknowledged
     committed_epoch: int | None = None  # the epoch that the replica contains
-    epoch_age_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover would lose
+    epoch_age_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover to it would lose
     interval_ns: int | None = None  # the checkpoint interval; with `--on-demand`, the current maximum
     ram_pages: int | None = None  # the guest's memory, in pages of 4 KiB
     confirmable: bool = False  # whether `standalone --force` (primary) or `failover --force` (secondary) would apply
@@ -76,13 +76,31 @@ class PrimaryDiskStatus:
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ColoStatus:
+    """COLO mode of a guest on its primary. Counters start with the primary."""
+
+    mode: str = "remus"  # the mode in effect: `colo` or `remus`
+    reason: Problem | None = None  # why that is `remus`
+    retry_in_ns: int | None = None  # time until COLO is tried again; null unless it has fallen back
+    fallbacks: int = 0  # how often it has fallen back to Remus
+    released_by_comparison: int = 0  # packets released because the secondary VM produced the same output
+    released_by_checkpoint: int = 0  # packets that waited for a checkpoint while a secondary VM was requested
+    divergences: Mapping[str, int] = field(default_factory=dict)  # by cause
+    checkpoint_interval_ns: int | None = None  # mean time between the recent checkpoints in COLO mode
+    rollback_ns: int | None = None  # mean duration of the recent rollbacks of the secondary VM
+    vm_lost_ns: int | None = None  # how long a failover has needed `--force` because the secondary VM died; else null
+    last_vm_lost_ns: int | None = None  # length of the last such window that has ended
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PrimaryStatus(GuestStatus):
     """A guest on its primary."""
 
     role: Literal["primary"] = "primary"  # `primary`
     hypervisor: str = ""  # `xen` or `embedded`
     unsafe: tuple[Problem, ...] = ()  # as in the daemon's object
-    epoch: int = 0  # the last epoch that was started
+    epoch: int = 0  # the epoch in progress, which the next checkpoint ends
     in_flight: int = 0  # parts of epochs that are not acknowledged yet
     early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger
     pause_p50_ns: int | None = None  # median time that the guest is suspended for a checkpoint
@@ -109,6 +127,7 @@ class PrimaryStatus(GuestStatus):
     switching: bool = False  # whether a switchover is in progress
     switchover_problem: Problem | None = None  # why the last switchover has failed; null if it has not
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated
+    colo: ColoStatus | None = None  # null with `--mode remus`
 
 
 @serializable
@@ -140,6 +159,20 @@ class WarmDomainStatus:
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SecondaryVmStatus:
+    """The secondary VM of a guest in COLO mode."""
+
+    state: str  # `none`, `creating`, `rolling-back`, `comparing`, `diverged` or `failed`
+    base: int | None = None  # the epoch of its last rollback
+    rollback_ns: int | None = None  # duration of that rollback
+    divergence: str | None = None  # the cause, in the state `diverged`
+    problem: Problem | None = None  # the cause, in the state `failed`
+    lost: Problem | None = None  # it has ended after it had vouched, so a failover needs `--force`; else null
+    lost_ns: int | None = None  # for how long that has been so
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaStatus(GuestStatus):
     """A guest on its secondary."""
 
@@ -156,6 +189,9 @@ class ReplicaStatus(GuestStatus):
     host_dir: str = ""  # the directory with the guest's ownership record and disk journal
     warm: WarmDomainStatus | None = None  # null if the hypervisor keeps no warm domain
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
+    copy_to_promote: str | None = None  # `checkpoint` or `secondary-vm`; null without a replica
+    secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
+    promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null
 
 
 @serializable

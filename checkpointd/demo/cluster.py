@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
-from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon.units import format_duration
 from checkpointd.demo.cluster_rig import ClusterHost, ClusterRig
 from checkpointd.demo.proof import ProofResult, prove_domain
 from checkpointd.demo.rig import PATIENCE
-from checkpointd.demo.scenario import CLIENTS, DISK
+from checkpointd.demo.scenario import CLIENTS, DISK, Checks, DemoResult, conclusion
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 
@@ -23,27 +22,7 @@ SERVICE = 1.5  # s of undisturbed service between two steps
 PAUSE = 0.01  # s between a client's requests, which would otherwise load an unprotected guest fully
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterDemoResult:
-    """The results of the cluster demo. `ok`: all checks have passed."""
-
-    ok: bool
-    seed: int
-    hosts: list[str]  # on which the guest ran, in order
-    failover_wait_ms: int  # the longest wait of any client for a response, during the failover
-    switchover_wait_ms: int  # the same during the switchover, including the usual wait for an epoch
-    answered: int
-    unanswered: int
-    violations: list[str]
-    proved_step: int
-    compared_pages: int
-    memory_difference: str
-
-    def as_dict(self) -> dict[str, Any]:
-        return asdict(self)
-
-
-def run(directory: Path, *, interval: int, memory: str, seed: int, output: Callable[[str], None]) -> ClusterDemoResult:
+def run(directory: Path, *, interval: int, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
     """Run the demo in `directory`; `interval` in ns, `memory` as for `guest --memory`. Raises RigError."""
 
     def show(host: ClusterHost, *arguments: str, check: bool = True) -> None:
@@ -90,31 +69,23 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
             transport.close()
         verdict = _prove(rig, rig.hosts[third], info.uuid)
 
-    violations = [text for report in reports for text in report.violations]
-    answered, unanswered = sum(each.answered for each in reports), sum(each.unanswered for each in reports)
-    ok = verdict.equal and not violations and answered > 0 and third == "alpha"
+    checks = Checks(reports, verdict, lost=[])
+    ok, violations = checks.ok and third == "alpha", checks.violations
     output(
         f"\nmemory   all {verdict.pages} pages and the disk after {verdict.step} steps: "
         + ("identical to a replay of the hosts' input logs" if verdict.equal else verdict.difference)
     )
     output(
-        f"clients  {answered} requests answered, {unanswered} unanswered: "
+        f"clients  {checks.answered} requests answered, {checks.unanswered} unanswered: "
         + (f"{len(violations)} VIOLATIONS: {violations[0]}" if violations else "no acknowledged write was lost")
     )
-    output("\nNothing was lost." if ok else f"\nFAILED. To repeat it and keep the logs: --seed {seed} --keep")
-    return ClusterDemoResult(
-        ok=ok,
-        seed=seed,
-        hosts=["alpha", second, third],
-        failover_wait_ms=failover_wait,
-        switchover_wait_ms=switchover_wait,
-        answered=answered,
-        unanswered=unanswered,
-        violations=violations,
-        proved_step=verdict.step,
-        compared_pages=verdict.pages,
-        memory_difference=verdict.difference,
-    )
+    output(conclusion(ok, seed))
+    measured = {
+        "hosts": ["alpha", second, third],  # on which the guest ran, in order
+        "failover_wait_ms": failover_wait,  # the longest wait of any client for a response
+        "switchover_wait_ms": switchover_wait,  # the same, including the usual wait for an epoch
+    }
+    return DemoResult(ok, seed, checks, measured)
 
 
 def _wait_protected(observer: ClusterHost, *, not_on: str) -> str:

@@ -12,7 +12,6 @@ import socket
 import subprocess
 import time
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon.paths import RUN_VARIABLE
@@ -22,10 +21,12 @@ from checkpointd.demo.rig import PATIENCE, Rig, RigError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util.closing import Closing
+from checkpointd.util.proc import with_environment
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from pathlib import Path
 
     from checkpointd.util.domain_info import DomainInfo
 
@@ -53,24 +54,16 @@ class ClusterHost(Closing):
 
     def power_off(self) -> None:
         """Kill all of the host's processes at one instant, and delete what was only in its memory."""
+        mark = f"{RUN_VARIABLE}={self.rig.run_dir}"  # all of them inherit it
         stopped: set[int] = set()
-        while running := self.pids() - stopped:  # a process that saw another one die would still react
+        while running := set(with_environment(mark)) - stopped:  # a process that saw another one die would still react
             _signal(running, signal.SIGSTOP)
             stopped |= running
         _signal(stopped, signal.SIGKILL)
-        while self.pids():
+        while with_environment(mark):
             time.sleep(POLL)
         self.rig.close()
         toolstack.erase_volatile(self.rig.run_dir)
-
-    def pids(self) -> set[int]:
-        """Return the host's processes, which inherit its run directory in their environment."""
-        assignment, found = os.fsencode(f"{RUN_VARIABLE}={self.rig.run_dir}"), set()
-        for path in Path("/proc").glob("[0-9]*/environ"):
-            with suppress(OSError):  # it has exited, or belongs to another user
-                if assignment in path.read_bytes().split(b"\0"):
-                    found.add(int(path.parent.name))
-        return found
 
     def create_guest(self, name: str, *options: str) -> DomainInfo:
         """Start an embedded guest with the key-value store. `options` are those of `checkpointd guest`."""

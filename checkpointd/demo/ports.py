@@ -6,6 +6,7 @@ lifetime, and hands them out in order. The blocks are below the kernel's ephemer
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import os
 import socket
@@ -23,7 +24,7 @@ HOST = "127.0.0.1"
 
 def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
     """Return the next port of this process's block that no other process has bound."""
-    for port in itertools.islice(_block()[1], SIZE):
+    for port in itertools.islice(_block(), SIZE):
         if (probe := _bound(port, kind)) is not None:
             probe.close()
             return port
@@ -31,15 +32,16 @@ def free_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
 
 
 @cache
-def _block() -> tuple[socket.socket, Iterator[int]]:
-    """Reserve a block of ports for this process. Returns a socket and an endless iterator of the block's ports. The
-    socket keeps the first port of the block bound, so that other processes know that the block is taken.
+def _block() -> Iterator[int]:
+    """Reserve a block of ports for this process. Returns an endless iterator of the block's ports. The first port
+    stays bound until the process exits, so that other processes know that the block is taken.
     """
     # Start at the pid, so that a block is rarely reused while its last daemons are still exiting.
     for number in range(os.getpid(), os.getpid() + BLOCKS):
         first = FIRST + number % BLOCKS * SIZE
         if (holder := _bound(first, socket.SOCK_STREAM)) is not None:
-            return holder, itertools.cycle(range(first + 1, first + SIZE))
+            atexit.register(holder.close)
+            return itertools.cycle(range(first + 1, first + SIZE))
     raise CheckpointdError(
         f"No port range between {FIRST} and {FIRST + BLOCKS * SIZE} is free. Stop other demos, then retry."
     )

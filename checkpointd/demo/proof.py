@@ -101,7 +101,7 @@ def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, in
 
 def prove_guest(run_dir: Path, domid: int, *, namespace: str = "secondary") -> ProofResult:
     """Apply prove_domain() to the guest of a pair, which has failed over at most once."""
-    return prove_domain(EmbeddedHypervisor(namespace, run_dir), domid, input_logs(run_dir, domid, namespace))
+    return prove_domain(EmbeddedHypervisor(namespace, run_dir), domid, pair_logs(run_dir, domid, namespace))
 
 
 def prove_domain(hypervisor: EmbeddedHypervisor, domid: int, logs: Sequence[Path]) -> ProofResult:
@@ -137,7 +137,9 @@ def prove_image(path: Path, logs: Sequence[Path], volume: Path | None = None) ->
         snapshot.close()
 
 
-def input_logs(run_dir: Path, domid: int, namespace: str = "secondary") -> list[Path]:
-    """Return the input logs of all hosts that the guest had, beginning with the first host."""
+def pair_logs(run_dir: Path, domid: int, namespace: str = "secondary") -> list[Path]:
+    """Return the input log of the last domain on each host of a pair, up to `namespace`. Unlike
+    toolstack.input_logs(), this omits earlier boots and abandoned promotions.
+    """
     places = ["primary"] if namespace == "primary" else ["primary", namespace]
     return [run_dir / "embedded" / place / str(domid) / "input.log" for place in places]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon.units import format_duration
@@ -41,29 +41,57 @@ class DemoError(CheckpointdError):
 
 
 @dataclass(frozen=True, slots=True)
+class Checks:
+    """What the verification after a failover has found."""
+
+    reports: list[LoadReport]
+    proof: ProofResult
+    lost: list[str]  # violations that clients found after the boot from disk
+
+    @property
+    def violations(self) -> list[str]:
+        return [text for report in self.reports for text in report.violations]
+
+    @property
+    def answered(self) -> int:
+        return sum(report.answered for report in self.reports)
+
+    @property
+    def unanswered(self) -> int:
+        return sum(report.unanswered for report in self.reports)
+
+    @property
+    def longest_wait_ms(self) -> int:
+        return round(1000 * max(report.longest_wait for report in self.reports))
+
+    @property
+    def ok(self) -> bool:
+        return self.proof.equal and not self.violations and not self.lost and self.answered > 0
+
+
+@dataclass(frozen=True, slots=True)
 class DemoResult:
-    """The results of the demo. `ok`: all checks have passed."""
+    """The results of any of the demos. `ok`: all checks have passed. `measured`: the values of this demo alone."""
 
     ok: bool
     seed: int
-    interval_ns: int
-    memory_bytes: int
-    acked_epoch: int  # the last one that the primary reported as acknowledged
-    resumed_epoch: int
-    pause_p50_ns: int | None
-    pause_p99_ns: int | None
-    sent_bytes: int
-    failover_ms: int  # from the kill to the guest running again
-    longest_wait_ms: int  # of any client for a response, including the failover
-    answered: int
-    unanswered: int
-    violations: list[str]
-    proved_step: int
-    compared_pages: int
-    memory_difference: str
+    checks: Checks
+    measured: dict[str, object]
 
-    def as_dict(self) -> dict[str, Any]:
-        return asdict(self)
+    def as_dict(self) -> dict[str, object]:
+        """Return the object that --json prints."""
+        checks = self.checks
+        return {
+            "ok": self.ok,
+            "seed": self.seed,
+            **self.measured,
+            "answered": checks.answered,
+            "unanswered": checks.unanswered,
+            "violations": checks.violations + checks.lost,
+            "proved_step": checks.proof.step,
+            "compared_pages": checks.proof.pages,
+            "memory_difference": checks.proof.difference,
+        }
 
 
 def run(directory: Path, *, interval: int, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
@@ -106,15 +134,20 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
             f"{failover * 1000:.0f} ms after the kill. The guest now runs unprotected."
         )
         time.sleep(AFTERWARDS)  # the clients continue
-        # Stop the clients while the guest still responds: each reads all its keys once more.
-        reports = [load.stop() for load in loads]
-        verdict = prove_guest(rig.run_dir, DOMID)
-        _boot_from_disk(rig, info, memory)
-        after = [load.booted() for load in loads]
-        lost = [text for old, new in zip(reports, after, strict=True) for text in new.violations[len(old.violations) :]]
+        checks = verify(rig, info, memory, loads)
         for transport in transports:
             transport.close()
-        return _report(output, last, replica, reports, verdict, lost, seed, interval, info.ram_pages, failover)
+        return _report(output, last, replica, checks, seed, interval, info.ram_pages, failover)
+
+
+def verify(rig: Rig, info: DomainInfo, memory: str, loads: list[KvLoad]) -> Checks:
+    """Stop the clients, compare the promoted guest with a replay, and boot it from the secondary's disk."""
+    reports = [load.stop() for load in loads]  # while the guest still responds: each reads all its keys once more
+    proof = prove_guest(rig.run_dir, DOMID)
+    _boot_from_disk(rig, info, memory)
+    after = [load.booted() for load in loads]
+    lost = [text for old, new in zip(reports, after, strict=True) for text in new.violations[len(old.violations) :]]
+    return Checks(reports, proof, lost)
 
 
 def _boot_from_disk(rig: Rig, info: DomainInfo, memory: str) -> None:
@@ -171,38 +204,20 @@ def _check_killed(*daemons: Daemon) -> None:
             )
 
 
-def _report(
-    output: Callable[[str], None],
-    last: dict[str, Any],
-    replica: dict[str, Any],
-    reports: list[LoadReport],
-    verdict: ProofResult,
-    lost: list[str],
-    seed: int,
-    interval: int,
-    ram_pages: int,
-    failover: float,
-) -> DemoResult:
-    """Print and return the results. `lost`: violations that clients found after the boot from disk."""
-    violations = [text for report in reports for text in report.violations]
-    answered = sum(report.answered for report in reports)
-    unanswered = sum(report.unanswered for report in reports)
-    longest = max(report.longest_wait for report in reports)
-    # The status was read up to a row's time before the kill, so more epochs may have been acked since, but not fewer.
-    epochs_fit = last["acked_epoch"] <= replica["committed_epoch"]
-    ok = verdict.equal and not violations and not lost and epochs_fit and answered > 0
+def report_checks(output: Callable[[str], None], checks: Checks) -> None:
+    proof, violations, lost = checks.proof, checks.violations, checks.lost
     output(
-        f"\nmemory   all {verdict.pages} pages and the disk after {verdict.step} steps: "
-        + ("identical to a replay of the input log" if verdict.equal else verdict.difference)
+        f"\nmemory   all {proof.pages} pages and the disk after {proof.step} steps: "
+        + ("identical to a replay of the input log" if proof.equal else proof.difference)
     )
     output(
-        f"clients  {answered} requests answered, {unanswered} unanswered; longest wait, including the failover: "
-        f"{longest * 1000:.0f} ms;\n         "
+        f"clients  {checks.answered} requests answered, {checks.unanswered} unanswered; longest wait, including the "
+        f"failover: {checks.longest_wait_ms} ms;\n         "
         + (
             f"{len(violations)} VIOLATIONS: {violations[0]}"
             if violations
             else "no acknowledged write was lost, and no counter decreased"
-            if answered
+            if checks.answered
             else "no client received a response"
         )
     )
@@ -210,28 +225,42 @@ def _report(
         "disk     the guest was destroyed, and booted from the secondary's disk:\n         "
         + (f"{len(lost)} VIOLATIONS: {lost[0]}" if lost else "every flushed write is present")
     )
+
+
+def conclusion(ok: bool, seed: int) -> str:
+    return "\nNothing was lost." if ok else f"\nFAILED. To repeat it and keep the logs: --seed {seed} --keep"
+
+
+def _report(
+    output: Callable[[str], None],
+    last: dict[str, Any],
+    replica: dict[str, Any],
+    checks: Checks,
+    seed: int,
+    interval: int,
+    ram_pages: int,
+    failover: float,
+) -> DemoResult:
+    """Print and return the results."""
+    # The status was read up to a row's time before the kill, so more epochs may have been acked since, but not fewer.
+    epochs_fit = last["acked_epoch"] <= replica["committed_epoch"]
+    ok = checks.ok and epochs_fit
+    report_checks(output, checks)
     if not epochs_fit:
         output(
             f"epochs   epoch {last['acked_epoch']} was acknowledged, and the guest runs from epoch "
             f"{replica['committed_epoch']}"
         )
-    output("\nNothing was lost." if ok else f"\nFAILED. To repeat it and keep the logs: --seed {seed} --keep")
-    return DemoResult(
-        ok=ok,
-        seed=seed,
-        interval_ns=interval,
-        memory_bytes=ram_pages * 4096,
-        acked_epoch=last["acked_epoch"],
-        resumed_epoch=replica["committed_epoch"],
-        pause_p50_ns=last["pause_p50_ns"],
-        pause_p99_ns=last["pause_p99_ns"],
-        sent_bytes=last["sent_bytes"],
-        failover_ms=round(failover * 1000),
-        longest_wait_ms=round(longest * 1000),
-        answered=answered,
-        unanswered=unanswered,
-        violations=violations + lost,
-        proved_step=verdict.step,
-        compared_pages=verdict.pages,
-        memory_difference=verdict.difference,
-    )
+    output(conclusion(ok, seed))
+    measured = {
+        "interval_ns": interval,
+        "memory_bytes": ram_pages * 4096,
+        "acked_epoch": last["acked_epoch"],  # the last one that the primary reported as acknowledged
+        "resumed_epoch": replica["committed_epoch"],
+        "pause_p50_ns": last["pause_p50_ns"],
+        "pause_p99_ns": last["pause_p99_ns"],
+        "sent_bytes": last["sent_bytes"],
+        "failover_ms": round(failover * 1000),  # from the kill to the guest running again
+        "longest_wait_ms": checks.longest_wait_ms,  # of any client for a response, including the failover
+    }
+    return DemoResult(ok, seed, checks, measured)

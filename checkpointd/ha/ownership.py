@@ -145,6 +145,7 @@ class Ownership:
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
     handed_over: int = 0  # the last epoch of a switchover, from which the peer may have started `domain`; 0: none
+    colo: bool = False  # in a pair: the peer has protected the guest in COLO mode, and no --mode was given here since
     cluster: StoredRecord | None = None  # None: the guest is not in a cluster
 
     def volume(self, path: str) -> VolumeRecord | None:

@@ -27,10 +27,9 @@ if TYPE_CHECKING:
 def is_permitted(records: OwnershipStore, run_dir: Path, record: Ownership) -> bool:
     """Return whether the guest of `record` is managed, and has a valid permit."""
     try:
-        first_term = int(_path(records, run_dir, record.uuid).read_bytes())
+        return _may_have_permit(record) and int(_path(records, run_dir, record.uuid).read_bytes()) <= record.term
     except (OSError, ValueError):
         return False
-    return _may_have_permit(record) and first_term <= record.term
 
 
 def adopt(

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.block.io_stall import Stall
+    from checkpointd.block.overlay import DiskOverlay
     from checkpointd.block.tracking.tracker import Tracker
     from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.ha.failover_log import FailoverLog
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from checkpointd.native import Bitmap
     from checkpointd.native.write_log import WriteLog
     from checkpointd.net.base import OutputBuffer
+    from checkpointd.net.packets import Packet
     from checkpointd.util.problem import Problem
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import End, Invalidate
@@ -280,6 +282,10 @@ class Hypervisor(Protocol):
         """
         ...
 
+    def check_colo(self, info: DomainInfo) -> Problem | None:
+        """Return why the guest cannot be protected in COLO mode. `info`: from find() on any host. Performs no I/O."""
+        ...
+
     def attach(self, domid: int, *, output_limit: int | None = None) -> Domain:
         """Attach this process to a guest as its engine. Raises NoSuchDomainError, DomainBusyError (another engine is
         attached), HypervisorError.
@@ -352,6 +358,12 @@ class Hypervisor(Protocol):
 
     def require_secondary_host(self) -> None:
         """Raise UsageError if this host's configuration is unsuitable for a secondary."""
+        ...
+
+    def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
+        """Destroy the secondary VMs that dead secondary processes have left, except those of an unfinished failover,
+        which Restorer.resume() handles. Call this before any guest has a Restorer. Logs errors.
+        """
         ...
 
     def check_can_restore(self, config: str) -> Problem | None:
@@ -427,6 +439,79 @@ class NoCompleteCheckpointError(HypervisorError):
     """An interrupted failover has left no domain that is known to hold the complete last acknowledged epoch."""
 
 
+class SecondaryVm(Protocol):
+    """COLO: a copy of the guest that runs on the secondary from a committed epoch, its *base* (docs/design/colo.md).
+
+    It has separate memory, writes to a disk overlay, and has no access to the network before promote(). It does not
+    outlive this process unless promote() has stored SEALED: purge() destroys what a dead secondary has left.
+
+    rollback(), pause(), drain(), promote() and close() may block. They are called on other threads than the main one,
+    and never at the same time. The other methods never block or raise, also during those calls. They are for the main
+    thread, except ended() and interrupt(), which any thread may call.
+    """
+
+    def rollback(self, replica: ReplicaView) -> int:
+        """Reset the VM to the replica's last committed epoch, let it run, and return that epoch. The first call builds
+        the VM. Drops the disk overlay while no I/O is in flight, and discards all earlier input and output.
+
+        Follows the replica with `changed`. Commits continue meanwhile and wait for `lock`, so hold it only briefly.
+        Raises HypervisorError, StateError and OSError, after which only close() is called.
+        """
+        ...
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while there is output, and when `ready` or ended() may have changed.
+        receive() resets it. It is the same from the first rollback's return on, and is not polled during a rollback.
+        """
+        ...
+
+    @property
+    def ready(self) -> bool:
+        """Whether the VM's NICs have connected since the last rollback. Earlier input would be lost."""
+        ...
+
+    def receive(self) -> list[tuple[int, bytes]]:
+        """Return the next output frames as (interface, data), in the format of MirrorRecord. At most about 64."""
+        ...
+
+    def send(self, interface: int, data: bytes) -> bool:
+        """Pass an input frame to the VM. Returns False if its queue is full: the caller retries later."""
+        ...
+
+    def parse(self, data: bytes) -> Packet:
+        """Parse a frame of either VM for the comparator."""
+        ...
+
+    def ended(self) -> str | None:
+        """Return why the VM can no longer be promoted, e.g. "it has crashed". None while it runs or is paused."""
+        ...
+
+    def interrupt(self) -> None:
+        """Make a rollback() that is in progress, and any later one, fail soon."""
+        ...
+
+    def pause(self) -> None:
+        """Stop the VM until rollback() or promote(). Idempotent. Raises HypervisorError."""
+        ...
+
+    def drain(self) -> None:
+        """Pause the VM, and wait until its disk I/O has reached the overlay. Nothing else does until promote().
+        Idempotent. Raises HypervisorError, also if the VM has ended.
+        """
+        ...
+
+    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+        """Make the drained VM the guest, like Restorer.start(): on the network, and on the volumes, into which the
+        overlay has been merged. Stores FINISHED in the failover log before the VM can run there, and before that SEALED
+        if Restorer.resume() can finish the promotion. Raises HypervisorError; may be retried unless ended().
+        """
+        ...
+
+    def close(self) -> None:
+        """Destroy the VM unless it has been promoted, and stop following the replica. Idempotent. Logs errors."""
+        ...
+
+
 class Restorer(Protocol):
     """Starts one guest from its replica, and prepares for that while epochs arrive.
 
@@ -445,6 +530,15 @@ class Restorer(Protocol):
 
     def committed(self, replica: ReplicaView) -> None:
         """Notify the restorer of a new epoch. Never blocks or fails, because the next commit waits for this call."""
+        ...
+
+    def secondary_vm(self, info: DomainInfo, overlay: DiskOverlay | None) -> SecondaryVm:
+        """Return a secondary VM, which its first rollback builds. Never blocks, because the next commit waits for this
+        call. `overlay`: None if the guest has no disks. Raises HypervisorError.
+
+        The VM replaces what prepare() has built, and nothing is prepared until it is closed. No other method affects
+        it. Close it before start() and purge().
+        """
         ...
 
     def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:

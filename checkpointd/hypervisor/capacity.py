@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
-from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import HypervisorError
 
 _MEMINFO: Final = Path("/proc/meminfo")
@@ -29,6 +29,19 @@ class Capacity:
 
 # Default mapping limit, in bytes, where each mapped page consumes a page of dom0's memory.
 MAPPED_WITH_MEMORY: Final = 1 << 30
+
+
+# Bytes for one guest's comparator: its three queues, and as much as one of them for its flow tables.
+COMPARATOR_MEMORY: Final = 128 << 20
+
+
+def secondary_vm_memory(info: DomainInfo, disk_journal: int) -> int:
+    """Return the most bytes that COLO adds to a guest's replica on the secondary; on Xen, in dom0. That is the
+    comparator, the disk overlay, and the VM's own memory unless Xen provides it. `disk_journal`: the secondary's
+    option.
+    """
+    ram = 0 if info.hypervisor == "xen" else info.ram_pages * PAGE_SIZE
+    return COMPARATOR_MEMORY + (disk_journal if info.disks else 0) + ram
 
 
 def mapping_limit(hypervisor: str, guest_bytes: int, wanted: int | None) -> int:

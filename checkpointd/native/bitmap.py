@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from checkpointd.native.library import MAX_PFNS, ffi, lib
 
@@ -76,6 +76,28 @@ class Bitmap:
     def update(self, other: Bitmap) -> None:
         """Add all bits of `other`, which must have the same size."""
         lib.ck_bitmap_or(self.handle, handle_of(other, self.nr_bits))
+
+    def __and__(self, other: Bitmap) -> Bitmap:
+        """Return the bits that are also in `other`, which must have the same size."""
+        return self._selected(other, common=True)
+
+    def __sub__(self, other: Bitmap) -> Bitmap:
+        """Return the bits that are not in `other`, which must have the same size."""
+        return self._selected(other, common=False)
+
+    def _selected(self, other: Bitmap, *, common: bool) -> Bitmap:
+        result = Bitmap(self.nr_bits)
+        lib.ck_bitmap_select(result.handle, self.handle, handle_of(other, self.nr_bits), common)
+        return result
+
+    def batches(self, size: int, first: int = 0) -> Iterator[Any]:
+        """Yield the set bits from `first` on, ascending, as C arrays of 1 to `size` uint64_t. The caller may overwrite
+        an array, and must not use it after it has requested the next one or dropped the iterator.
+        """
+        chunk = ffi.new("uint64_t[]", size)
+        while found := lib.ck_bitmap_list(self.handle, first, self.nr_bits, chunk, size):
+            first = chunk[found - 1] + 1
+            yield chunk[0:found]
 
     def __contains__(self, bit: int) -> bool:
         return 0 <= bit < self.nr_bits and bool(self._memory[bit // 64] >> (bit % 64) & 1)

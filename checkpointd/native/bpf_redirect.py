@@ -14,6 +14,7 @@ from checkpointd.native.library import ffi, lib
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+MARK: Final = lib.CK_REDIRECT_MARK  # the packet mark that tap_egress_program() requires
 _LOG_SIZE: Final = 4096  # bytes; the verifier logs about 50 per instruction, and a program has about a dozen
 
 
@@ -35,7 +36,7 @@ def return_program(guest: int) -> int:
 
 
 def tap_egress_program() -> int:
-    """Load the program that keeps the host's own frames out of a tap."""
+    """Load the program that keeps the host's own frames out of a tap or an isolated vif."""
     return _load(lib.ck_redirect_tap_egress)
 
 

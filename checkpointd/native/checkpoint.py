@@ -246,6 +246,13 @@ class LateSuspendState(Enum):
     GONE = "gone"  # it has shut down, or another process controls it
 
 
+def count_dirty(table: int, pending: Bitmap) -> int:
+    """Merge the dirty log into `pending` without clearing it, and return the number of pages there. The guest may be
+    running. If the log is lost, all pages count.
+    """
+    return lib.ck_count_dirty(ffi.cast("void *", table), pending.handle)
+
+
 def resume_late(table: int) -> LateSuspendState:
     """Resume the guest if it has suspended after the request timed out. Raises HypervisorError."""
     status = lib.ck_resume_late(ffi.cast("void *", table))

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 class NetBuffer:
     """Buffers the frames of one guest's interfaces in two native threads. Initially unplugged.
 
-    Calls of add() and remove() must be serialised. Any thread may call the other methods, until close().
+    Calls of add(), remove(), set_mirror() and set_capture() must be serialised. Any thread may call the other methods,
+    until close().
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -39,15 +40,15 @@ class NetBuffer:
         """The `struct ck_packet_ring_state` (csrc/packet_ring.h), valid until close(). OutputStats.of() reads it."""
         return lib.ck_netbuf_state(self._netbuf)
 
-    def add(self, name: str, tap: int) -> None:
+    def add(self, name: str, tap: int, interface: int) -> None:
         """Buffer the frames that the kernel redirects to `tap`, and take ownership of it. `tap` is a descriptor of
-        /dev/net/tun with IFF_TAP, IFF_NO_PI, IFF_VNET_HDR and 12-byte headers.
+        /dev/net/tun with IFF_TAP, IFF_NO_PI, IFF_VNET_HDR and 12-byte headers. `interface` is for its mirror records.
 
         Raises ValueError for a duplicate name, and NativeError for too many interfaces. The caller then keeps `tap`.
         """
         if name in self._numbers:
             raise ValueError(f"the output of {name} is already buffered")
-        number = lib.ck_netbuf_add(self._netbuf, tap)
+        number = lib.ck_netbuf_add(self._netbuf, tap, interface)
         if number < 0:
             raise NativeError(
                 f"Cannot buffer the output of {name}: {os.strerror(-number)}. The guest probably has too many network "
@@ -59,6 +60,16 @@ class NetBuffer:
         """Close the tap of an interface, and drop its buffered frames. Raises KeyError."""
         lib.ck_netbuf_remove(self._netbuf, self._numbers.pop(name))
 
+    def set_mirror(self, fd: int | None) -> None:
+        """Close the mirror socket, if any, and take ownership of `fd` (net/packet_mirror.py)."""
+        lib.ck_netbuf_set_mirror(self._netbuf, -1 if fd is None else fd)
+
+    def set_capture(self, name: str, fd: int | None) -> None:
+        """Close the capture socket of an interface, if any, and take ownership of `fd` (net/packet_socket.py). Its
+        frames are mirrored as input. Raises KeyError.
+        """
+        lib.ck_netbuf_set_capture(self._netbuf, self._numbers[name], -1 if fd is None else fd)
+
     def plug(self) -> None:
         """Buffer all frames from now on."""
         lib.ck_packet_ring_plug(self.state)
@@ -66,6 +77,10 @@ class NetBuffer:
     def release(self, closed: int) -> None:
         """Transmit the frames of all epochs up to `closed`, a number returned by a pause."""
         lib.ck_netbuf_release(self._netbuf, closed)
+
+    def release_frames(self, output_epoch: int, count: int) -> None:
+        """See OutputBuffer.release_frames() in net/base.py."""
+        lib.ck_netbuf_release_frames(self._netbuf, output_epoch, count)
 
     def unplug(self) -> None:
         """Transmit all buffered frames and stop buffering."""

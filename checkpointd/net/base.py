@@ -12,7 +12,10 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from checkpointd.net.packet_mirror import mirror_socket_pair
+
 if TYPE_CHECKING:
+    import socket
     from typing import Self
 
 
@@ -42,7 +45,7 @@ class OutputStats:
 
 
 class OutputBuffer(Protocol):
-    """Buffers a guest's output (invariant 1). After plug() or a pause, only release() and unplug() transmit packets.
+    """Buffers a guest's output (invariant 1). After plug() or a pause, only a release or unplug() transmits packets.
 
     The buffer numbers its own epochs. The numbers are cumulative, and keep increasing across restarts of the primary.
     """
@@ -65,6 +68,23 @@ class OutputBuffer(Protocol):
 
     def release(self, closed: int) -> None:
         """Transmit the packets of all epochs up to `closed`, which must be acknowledged."""
+        ...
+
+    def release_frames(self, output_epoch: int, count: int) -> None:
+        """Transmit the first `count` packets of an epoch, for which the secondary VM has vouched. The epoch may be
+        open. The packets follow those of earlier epochs, which this does not release. Does nothing if it names a packet
+        beyond the newest one. Both arguments are below 2**64.
+        """
+        ...
+
+    def open_mirror(self) -> socket.socket:
+        """Start the packet mirror (packet_mirror.py), replacing an open one. Returns its non-blocking reading end,
+        which the caller closes. Each message is one record of up to MAX_RECORD bytes. Raises HypervisorError.
+        """
+        ...
+
+    def close_mirror(self) -> None:
+        """Stop the packet mirror. Idempotent."""
         ...
 
     def unplug(self) -> None:
@@ -96,6 +116,9 @@ def _never() -> int:
 class NullOutput:
     """An OutputBuffer that leaves the guest's output unchanged, for `save`."""
 
+    def __init__(self) -> None:
+        self._mirror: socket.socket | None = None
+
     @property
     def table(self) -> None:
         return None
@@ -109,6 +132,18 @@ class NullOutput:
 
     def release(self, closed: int) -> None:
         pass
+
+    def release_frames(self, output_epoch: int, count: int) -> None:
+        pass
+
+    def open_mirror(self) -> socket.socket:
+        self.close_mirror()
+        reading, self._mirror = mirror_socket_pair()  # no record is ever written
+        return reading
+
+    def close_mirror(self) -> None:
+        if self._mirror is not None:
+            self._mirror.close()
 
     def unplug(self) -> None:
         pass

@@ -29,13 +29,16 @@ from checkpointd.native.netbuf import NetBuffer
 from checkpointd.net import state, tc
 from checkpointd.net.base import OutputStats
 from checkpointd.net.checks import check_interface
+from checkpointd.net.packet_mirror import mirror_socket_pair
+from checkpointd.net.packet_socket import open_capture
 from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify, is_this_boot
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    import socket
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from checkpointd.util.problem import Problem
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT: Final = 1.0  # s; time to transmit released frames when protection ends. Each takes microseconds
+UNKNOWN_INTERFACE: Final = 0xFFFF  # in mirror records; the secondary VM has no such NIC, so it vouches for nothing
 
 
 class NetworkOutput:
@@ -54,9 +58,12 @@ class NetworkOutput:
     One thread calls the methods. Another may call sync_interfaces() concurrently.
     """
 
-    def __init__(self, names: Iterable[str], path: Path, limit_bytes: int, *, uuid: str, domid: int, name: str) -> None:
-        """Redirect the interfaces `names` to this process. `path` is the state file, from state.path_of(). Frames
-        beyond `limit_bytes` are dropped. `uuid`, `domid` and `name` identify the guest.
+    def __init__(
+        self, names: Mapping[str, int], path: Path, limit_bytes: int, *, uuid: str, domid: int, name: str
+    ) -> None:
+        """Redirect the interfaces `names` to this process. Each name maps to the guest's number of that NIC. `path`
+        is the state file, from state.path_of(). Frames beyond `limit_bytes` are dropped. `uuid`, `domid` and `name`
+        identify the guest.
 
         Raises HypervisorError if an interface cannot be redirected or the state file cannot be written. The output then
         passes or is blocked as before.
@@ -66,14 +73,16 @@ class NetworkOutput:
             previous = None  # the domid belonged to another guest
         # Interfaces that were redirected stay redirected, even if they were renamed since.
         redirected = [link.index for link in previous.links.values() if tc.name_of(link.index)] if previous else []
-        found = list(dict.fromkeys([*_indices(names), *redirected]))
+        self._numbers = _indices(names)  # the guest's number of each NIC, by the index of its interface
+        found = list(dict.fromkeys([*self._numbers, *redirected]))
         self._unplugged = previous.may_unplug if previous else not any(tc.is_redirected(index) for index in found)
         # By the index of each redirected interface: whether checkpointd created its `clsact` qdisc.
         self._clsact = {link.index: link.owns_clsact for link in previous.links.values()} if previous else {}
         self._state = OutputState(identify(), uuid, name, domid, may_unplug=self._unplugged)  # as it is on disk
         self._path = path
         self._lock = threading.Lock()  # for _clsact, _state and _taps; never held across slow kernel calls
-        self._filter_lock = threading.Lock()  # serialises changes of the filters
+        self._filter_lock = threading.Lock()  # serialises changes of the filters and of the mirror
+        self._mirroring = False
         self._taps: dict[int, int] = {}  # the index of each interface's tap
         self._repairs = 0  # see OutputStats; incremented by sync_interfaces()
         self._netbuf: NetBuffer | None = NetBuffer(limit_bytes)
@@ -108,6 +117,48 @@ class NetworkOutput:
     def release(self, closed: int) -> None:
         self._require_open().release(closed)
 
+    def release_frames(self, output_epoch: int, count: int) -> None:
+        self._require_open().release_frames(output_epoch, count)
+
+    def open_mirror(self) -> socket.socket:
+        with self._filter_lock:
+            netbuf = self._require_open()
+            try:
+                for index in self._taps:
+                    self._capture(index)
+                reading, writing = mirror_socket_pair()
+            except OSError as error:
+                self._stop_mirror()
+                raise HypervisorError(
+                    f"Cannot mirror the guest's packets: {error.strerror}. COLO mode is unavailable. Check that the "
+                    "primary has CAP_NET_RAW and may use AF_PACKET sockets."
+                ) from error
+            netbuf.set_mirror(writing.detach())
+            self._mirroring = True
+            return reading
+
+    def close_mirror(self) -> None:
+        with self._filter_lock:
+            self._stop_mirror()
+
+    def _stop_mirror(self) -> None:
+        self._mirroring = False
+        if self._netbuf is not None:
+            self._netbuf.set_mirror(None)
+            for index in self._taps:
+                self._netbuf.set_capture(str(index), None)
+
+    def _capture(self, index: int) -> None:
+        """Mirror the input of an interface, unless it has disappeared. Raises OSError."""
+        while (name := tc.name_of(index)) is not None:
+            try:
+                self._require_open().set_capture(str(index), open_capture(name))
+            except OSError:
+                if tc.name_of(index) == name:  # otherwise a hotplug script has just renamed it
+                    raise
+            else:
+                return
+
     def unplug(self) -> None:
         with self._lock:
             try:
@@ -139,7 +190,7 @@ class NetworkOutput:
 
     # ---- interfaces ----
 
-    def sync_interfaces(self, names: Iterable[str]) -> None:
+    def sync_interfaces(self, names: Mapping[str, int]) -> None:
         """Redirect the new interfaces among `names`, blocking each immediately. Drop interfaces that no longer exist;
         an existing one stays redirected even if it is not in `names`. Restore filters and taps that another program has
         removed or changed.
@@ -164,7 +215,9 @@ class NetworkOutput:
                     untapped.append(index)
                 else:
                     self._restore_filter(index, tap)
-            for index in [*untapped, *_indices(names)]:
+            listed = _indices(names)
+            self._numbers |= listed
+            for index in [*untapped, *listed]:
                 if index not in self._taps:
                     self._redirect(index, block=True)
 
@@ -210,13 +263,25 @@ class NetworkOutput:
             failpoints.point("output.tap")
             try:
                 with self._lock:
-                    self._require_open().add(str(index), tap.fd)
+                    self._require_open().add(
+                        str(index), tap.fd, min(self._numbers.get(index, UNKNOWN_INTERFACE), UNKNOWN_INTERFACE)
+                    )
                     self._taps[index] = tap.index
             except BaseException:
                 os.close(tap.fd)
                 raise
             tc.set_redirect(index, tap.index)
             failpoints.point("output.redirected")
+        if self._mirroring:
+            try:
+                self._capture(index)
+            except OSError as error:
+                log.warning(
+                    "Cannot mirror the input of %s: %s. Its traffic causes checkpoints, as in Remus mode. Restart "
+                    "`checkpointd primary` for the guest to retry.",
+                    tc.name_of(index),
+                    error.strerror,
+                )
 
     def _untap(self, index: int) -> None:
         """Close the tap of an interface. `_clsact` and the state file may keep its index, which is not reused."""
@@ -247,6 +312,7 @@ class NetworkOutput:
             if self._netbuf is None:
                 return
             try:
+                self._stop_mirror()
                 if self._unplugged:
                     self._drain(self._netbuf)
             finally:
@@ -273,9 +339,9 @@ class NetworkOutput:
         failpoints.point("output.cleared")
 
 
-def _indices(names: Iterable[str]) -> list[int]:
-    """Return the index of each interface that exists."""
-    return [index for index in map(tc.index_of, names) if index is not None]
+def _indices(names: Mapping[str, int]) -> dict[int, int]:
+    """Replace the name of each interface by its index, and omit those that do not exist."""
+    return {index: number for name, number in names.items() if (index := tc.index_of(name)) is not None}
 
 
 def _overflow(tap: int) -> int:

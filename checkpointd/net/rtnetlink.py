@@ -25,7 +25,7 @@ _IFLA_BR_VLAN_FILTERING, _IFLA_BRPORT_STATE, _IFLA_BRIDGE_VLAN_INFO = 7, 1, 2
 _RTEXT_FILTER_BRVLAN = 0x2
 _BR_STATE_FORWARDING = 3  # <linux/if_bridge.h>, as are the next two
 _BRIDGE_VLAN_INFO_PVID, _BRIDGE_VLAN_INFO_UNTAGGED = 0x2, 0x4
-_IFF_UP = 0x1
+_IFF_UP, _IFF_RUNNING, _IFF_LOWER_UP = 0x1, 0x40, 0x10000
 _TCA_KIND, _TCA_OPTIONS = 1, 2
 _TCA_BPF_FD, _TCA_BPF_NAME, _TCA_BPF_FLAGS = 6, 7, 8
 _TCA_BPF_FLAG_ACT_DIRECT = 0x1
@@ -81,6 +81,12 @@ class Netlink(NetlinkSocket):
         """Return whether an interface is administratively up."""
         ((head, _),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return bool(_LINK.unpack(head)[3] & _IFF_UP)
+
+    def has_carrier(self, index: int) -> bool:
+        """Return whether an interface has a carrier, and the kernel has started to transmit on it."""
+        ((head, _),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
+        flags = _LINK.unpack(head)[3]
+        return bool(flags & _IFF_LOWER_UP and flags & _IFF_RUNNING)
 
     def has_xdp(self, index: int) -> bool:
         """Return whether an XDP program is attached to an interface, in any mode."""

@@ -25,6 +25,7 @@ NAME: Final = "checkpointd"  # of checkpointd's filters in `tc filter show`; the
 FIRST: Final = 1  # pref of checkpointd's filters: the lowest runs first, and 1 is the minimum
 OPEN_VSWITCH: Final = "ovs-system"  # the datapath interface that is the master of all Open vSwitch ports; it is down
 _DROP, _PASS = "drop", "pass"  # the target in the name of a filter without a tap
+_ISOLATED: Final = f"{NAME}:isolated"  # starts the names of both filters of an isolated vif
 
 # <linux/if_tun.h>
 _TUNSETIFF: Final = 0x400454CA
@@ -150,6 +151,38 @@ def clear(index: int, *, clsact: bool) -> None:
         others = netlink.filters(index, INGRESS) + netlink.filters(index, EGRESS)
         if clsact and not others and netlink.qdisc(index) == "clsact":
             netlink.remove_clsact(index)
+
+
+def isolate(index: int, tap: int) -> None:
+    """Redirect an interface's ingress to the tap with the index `tap`, and drop its egress unless it has
+    bpf_redirect.MARK. Once the tap is gone, its ingress is dropped too.
+    """
+    with Netlink() as netlink:
+        if not netlink.qdisc(index):
+            netlink.add_clsact(index)
+        _set_filter(netlink, index, INGRESS, bpf_redirect.to_tap_program(tap), f"{_ISOLATED}:{tap}")
+        if netlink.qdisc(index) != "clsact":  # it would attach the next filter to the ingress as well
+            raise OSError(errno.EEXIST, "it has an `ingress` qdisc, which cannot filter its egress")
+        _set_filter(netlink, index, EGRESS, bpf_redirect.tap_egress_program(), _ISOLATED)
+
+
+def is_isolated(index: int, tap: int) -> bool:
+    """Return whether an interface still has both filters that isolate() has set for this tap."""
+    with Netlink() as netlink:
+        ingress, egress = netlink.filters(index, INGRESS), netlink.filters(index, EGRESS)
+    return (FIRST, "bpf", f"{_ISOLATED}:{tap}") in ingress and (FIRST, "bpf", _ISOLATED) in egress
+
+
+def end_isolation(index: int) -> None:
+    """Remove the filters of isolate(), if any. Unless there are others, this removes the qdisc with both at once."""
+    with Netlink() as netlink:
+        found = [(side, name) for side in (EGRESS, INGRESS) for _, _, name in netlink.filters(index, side)]
+        ours = [side for side, name in found if name.startswith(_ISOLATED)]
+        if ours and len(ours) == len(found):
+            netlink.remove_clsact(index)
+            return
+        for side in ours:
+            netlink.remove_program(index, side, FIRST)
 
 
 def has_qdisc(index: int) -> bool:

@@ -83,6 +83,7 @@ class PrimaryConfig:
     has_peer_fence: bool = False
     peer_fence_problem: Problem | None = None  # why fencing the secondary's host would fail
     interval: int = 0  # ns; the longest time between two epochs; 0: unknown
+    colo: bool = False  # --mode colo
 
 
 @dataclass(frozen=True, slots=True)

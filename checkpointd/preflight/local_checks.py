@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.block.nbd_server import RING_BYTES
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY
+from checkpointd.hypervisor.xen.colo.shell import colo_problem
 from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, check_devices
 from checkpointd.hypervisor.xen.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
 from checkpointd.native import DIGEST_SIZE
@@ -113,6 +114,12 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[CheckResult]:
         yield refused(CHECK_NAMES[problem.code], problem.code, problem.message, problem.hint, UnsupportedGuestError)
     if p2m := info.p2m_problem:
         yield refused("address space", p2m.code, p2m.message, SMALLER_P2M, UnsupportedGuestError)
+    if facts.config.colo:
+        colo = colo_problem(str(info.config["xl"])) if "xl" in info.config else None
+        if colo:
+            yield refused("COLO", colo.code, colo.message, colo.hint, UnsupportedGuestError)
+        else:
+            yield ok("COLO", "The guest can have a secondary VM.")
     yield _state(domain)
     yield _engine(domain)
     # Xen itself suspends an HVM guest that has no PV drivers.

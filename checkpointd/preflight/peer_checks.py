@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.capacity import secondary_vm_memory
 from checkpointd.preflight.result import (
     MIB,
     PER_PFN,
@@ -52,7 +53,7 @@ def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
             # The secondary's free memory already excludes the replica and the warm domain.
             yield ok("peer memory", f"The replica is allocated, and {mib(reply.memory_free)} are still free.")
         else:
-            yield _memory(domain, reply)
+            yield _memory(domain, reply, colo=facts.config.colo)
         if facts.hypervisor == "xen":
             yield check_cpu(domain.cpu, CpuPolicy(parse_words(reply.cpu_features), parse_words(reply.cpu_leaves)))
             if domain.build and domain.build.kind == "hvm":
@@ -118,7 +119,7 @@ def parse_version(text: str) -> tuple[int, ...]:
     return tuple(int(part) for part in text.split(".") if part.isdecimal())
 
 
-def _memory(domain: DomainFacts, reply: CheckReply) -> CheckResult:
+def _memory(domain: DomainFacts, reply: CheckReply, *, colo: bool) -> CheckResult:
     name, info, storage = "peer memory", domain.info, reply.replica_storage
     ram = info.ram_pages * PAGE_SIZE
     disk = info.nr_pfns * PAGE_SIZE  # the entire p2m, holes included (secondary/replica/image.py)
@@ -147,6 +148,12 @@ def _memory(domain: DomainFacts, reply: CheckReply) -> CheckResult:
         if 0 < (available := reply.memory_free - (need - buffers)) < buffers:
             hint += f", or reduce its --receive-buffer to {available * reply.receive_buffer // buffers >> 20} MiB"
         return refused(name, "peer-insufficient-memory", " ".join([*shortages, message]), f"{hint}.", RefusedError)
+    if colo:
+        more = secondary_vm_memory(info, reply.disk_journal)
+        message += f" COLO mode needs up to {mib(more)} in addition."
+        if need + more > reply.memory_free:
+            hint = "Add memory to the other host, reduce its --disk-journal, or use --mode remus."
+            return warning(name, "peer-memory-tight", f"{message} The secondary may run out of memory.", hint)
     if xen and need - reply.receive_buffer + ram * XL_ROUNDS > reply.memory_free:
         return warning(
             name,

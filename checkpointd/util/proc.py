@@ -7,7 +7,7 @@ import os
 import select
 import signal
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 
@@ -21,9 +21,15 @@ INIT_TIME = 0xEFFFFFFA
 PF_EXITING, PF_SIGNALED = 0x4, 0x400
 
 
+def _read(path: str) -> bytes:
+    """Read a file of /proc. An agent does so for each daemon at each poll, and pathlib takes twice as long."""
+    with open(path, "rb", buffering=0) as file:
+        return file.readall()
+
+
 def machine_boot() -> str:
     """Return the kernel's boot ID, which is the same in all containers. See proc(5)."""
-    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    return _read("/proc/sys/kernel/random/boot_id").decode("ascii").strip()
 
 
 def uptime_ns() -> int:
@@ -108,6 +114,18 @@ def is_stopped(pid: int) -> bool:
         return False
 
 
+def with_environment(assignment: str) -> list[int]:
+    """Return the running processes, except this one, whose environment contains `assignment` (NAME=VALUE)."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/environ"):
+        pid = int(path.parent.name)
+        with suppress(OSError):  # it has exited, or belongs to another user
+            assignments = path.read_bytes().split(b"\0")
+            if os.fsencode(assignment) in assignments and pid != os.getpid() and _stat(pid)[0] != b"Z":
+                found.append(pid)
+    return found
+
+
 def all_threads_exited(pid: int) -> bool:
     """Return whether every thread of process `pid` has exited. With large mappings, its memory and its files may remain
     for seconds. False also for a process that is not visible.
@@ -134,7 +152,7 @@ def _stat(pid: int | str) -> list[bytes]:
     Raises ProcessLookupError if there is no such process.
     """
     try:
-        stat = Path(f"/proc/{pid}/stat").read_bytes()
+        stat = _read(f"/proc/{pid}/stat")
     except (FileNotFoundError, ProcessLookupError):  # the latter: the process ended during the read
         raise ProcessLookupError(f"no process {pid}") from None
     # The command's name (field 2) is in parentheses and may hold anything, so count from its end.

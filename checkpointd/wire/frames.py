@@ -33,6 +33,7 @@ U64_MAX: Final = (1 << 64) - 1
 
 _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
+_VOUCH: Final = struct.Struct("<QQ")
 AUDIT_ENTRY: Final = struct.Struct("<Q16s")  # pfn, digest of its page under the session's key
 UNCHANGED_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
 REGIONS_MAX: Final = 64  # in one REGIONS_REQUEST; reading this many takes a second on a slow disk
@@ -72,6 +73,7 @@ class Kind(IntEnum):
     REGIONS_REQUEST = 0x07
     SWITCHOVER_REQUEST = 0x08
     HANDOVER = 0x09
+    COLO_REQUEST = 0x0A
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
 
@@ -88,6 +90,7 @@ class Kind(IntEnum):
     REGIONS_REPLY = 0x4B
     SWITCHOVER_REPLY = 0x4C
     HANDOVER_REPLY = 0x4D
+    COLO_REPORT = 0x4E
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
 
@@ -103,9 +106,11 @@ class Kind(IntEnum):
     DEVICES = 0x8A
     UNCHANGED = 0x8B
     PROGRESS = 0x8C
+    MIRROR = 0x8D
 
     DIGESTS = 0xC1
     BULK_ACK = 0xC2
+    VOUCH = 0xC3
 
     @property
     def channel(self) -> Channel:
@@ -163,6 +168,7 @@ _SHAPES: Final = {
     Kind.REGIONS_REQUEST: _shape(low=24, high=24),
     Kind.SWITCHOVER_REQUEST: _shape(),
     Kind.HANDOVER: _json("epoch"),
+    Kind.COLO_REQUEST: _json(),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
     Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=160),  # 8 bytes more for each of up to 16 disks
@@ -176,6 +182,7 @@ _SHAPES: Final = {
     Kind.REGIONS_REPLY: _shape("epoch", low=24, high=8 + 16 * REGIONS_MAX, unit=16, offset=8),
     Kind.SWITCHOVER_REPLY: _json(),
     Kind.HANDOVER_REPLY: _json(),
+    Kind.COLO_REPORT: _json(),
     Kind.CHECK_REQUEST: _json(),
     Kind.CHECK_REPLY: _json(),
     Kind.START_REQUEST: _json(),
@@ -192,8 +199,10 @@ _SHAPES: Final = {
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.UNCHANGED: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
     Kind.PROGRESS: _shape(_IN_PART, low=24, high=72, unit=16, offset=8),
+    Kind.MIRROR: _shape("flags sequence", low=24, high=BULK_PAYLOAD_MAX),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),
     Kind.BULK_ACK: _shape("epoch part sequence"),
+    Kind.VOUCH: _shape("epoch", low=16, high=16),
 }
 
 
@@ -343,3 +352,23 @@ class PartEnd:
         if nbytes > frames * BULK_PAYLOAD_MAX:
             raise FrameError("nbytes", f"is {nbytes}, more than {frames} frames can hold")
         return cls(frames, bool(flags), nbytes)
+
+
+@dataclass(frozen=True, slots=True)
+class Vouch:
+    """A VOUCH frame: the secondary VM has produced the same output as the primary VM, which may now be released."""
+
+    base: int  # the epoch from which the secondary VM runs
+    output_epoch: int  # the one that the checkpoint of `base` has opened
+    count: int  # cumulative: it covers the frames 1 to `count` of that output epoch
+
+    def frame(self, session: int, term: int) -> tuple[Header, bytes]:
+        """Return the header and the payload."""
+        return Header(Kind.VOUCH, session, term, self.base, length=_VOUCH.size), _VOUCH.pack(
+            self.output_epoch, self.count
+        )
+
+    @classmethod
+    def unpack(cls, header: Header, payload: BytesLike) -> Vouch:
+        """Decode a VOUCH that unpack_message() has returned."""
+        return cls(header.epoch, *_VOUCH.unpack(payload))

@@ -162,6 +162,7 @@ class Hello:
     resume: bool  # the secondary has already accepted this session
     generations: _Generations = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
     managed: bool = False  # the guest belongs to a cluster, and `term` is that of a record in etcd
+    colo: bool = False  # the primary has --mode colo
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
         return f"Hello({self.info.uuid}, session={self.session:#x}, term={self.term})"
@@ -246,6 +247,16 @@ class Handover:
 
     epoch: Positive  # the last one, which the secondary has acknowledged
     uuid: Uuid  # identifies the guest to a secondary that has no session, because it has restarted or failed over
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class ColoRequest:
+    """States whether the secondary should run a secondary VM. It is repeated, and each one gets a ColoReport."""
+
+    # 0: no VM. Otherwise the number of the primary's attempt at COLO. A VM that has failed is created again only for
+    # another attempt. A new session starts with 0.
+    attempt: Count
 
 
 @serializable
@@ -419,6 +430,46 @@ class HandoverReply:
     problem: _Problem | None = None  # why the guest does not run there
 
 
+class SecondaryVmState(StrEnum):
+    NONE = "none"  # none is requested
+    CREATING = "creating"  # it is being built, until its first rollback ends
+    ROLLING_BACK = "rolling-back"  # a later epoch than `base` is acknowledged, and the VM does not run from it yet
+    COMPARING = "comparing"  # it runs from `base`, and its output is compared
+    DIVERGED = "diverged"  # it vouches for nothing more until the next checkpoint
+    FAILED = "failed"  # it cannot be created or rolled back, or it has ended
+
+
+class Divergence(StrEnum):
+    """Why a frame can be released only by a checkpoint. The values are metric labels."""
+
+    PAYLOAD = "payload"  # the VMs sent different bytes
+    TCP_CLOSE = "tcp-close"  # one VM closed a stream where the other continued it
+    NEW_CONNECTION = "new-connection"  # each VM chooses its own initial sequence number
+    UNPARSED = "unparsed"  # a fragment, a malformed frame, or an unsupported feature
+    RECORD_LOST = "record-lost"  # the packet mirror is incomplete
+    FLOW_LIMIT = "flow-limit"
+    MEMORY_LIMIT = "memory-limit"
+    # These two come from the VM's driver and its state machine.
+    OVERLAY_FULL = "overlay-full"  # the VM's disk writes are about to block
+    VM_PAUSED = "vm-paused"  # a paused VM runs again only after a checkpoint
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class ColoReport:
+    """The complete state of the secondary VM. It is sent after each change, and in reply to each ColoRequest."""
+
+    attempt: Count  # of the last ColoRequest
+    state: SecondaryVmState
+    base: Count = 0  # the epoch of the last completed rollback; 0: there was none
+    rollback_ns: Count = 0  # its duration
+    divergence: Annotated[str, Length(1, 32), _KEBAB_CASE] | None = None  # a Divergence; a later release may add some
+    problem: _Problem | None = None  # the cause, in the state FAILED
+    # The VM has ended while it was the copy to promote. Until a later epoch than `base` is acknowledged, a failover
+    # needs an operator.
+    lost: bool = False
+
+
 class FenceStatus(StrEnum):
     """Whether the secondary could fence the host that sent a CheckRequest."""
 
@@ -458,6 +509,7 @@ class CheckReply:
     emulator: _ShortText = ""  # version of the device model (QEMU) for HVM guests, such as "7.2.22"; "": none
     shared_link: _Problem | None = None  # this host's guests share its link to the requesting host
     unverified: _Text = ""  # requirements of a failover that cannot be tested in advance
+    disk_journal: Count = 0  # the daemon's --disk-journal; 0: unknown
 
 
 @serializable
@@ -490,6 +542,7 @@ FromPrimary: TypeAlias = (
     | StartRequest
     | SwitchoverRequest
     | Handover
+    | ColoRequest
 )
 FromSecondary: TypeAlias = (
     HelloAck
@@ -507,6 +560,7 @@ FromSecondary: TypeAlias = (
     | StartReply
     | SwitchoverReply
     | HandoverReply
+    | ColoReport
 )
 Message: TypeAlias = FromPrimary | FromSecondary
 
@@ -523,6 +577,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.REGIONS_REQUEST: RegionsRequest,
     Kind.SWITCHOVER_REQUEST: SwitchoverRequest,
     Kind.HANDOVER: Handover,
+    Kind.COLO_REQUEST: ColoRequest,
     Kind.CHECK_REQUEST: CheckRequest,
     Kind.START_REQUEST: StartRequest,
     Kind.HELLO_ACK: HelloAck,
@@ -538,6 +593,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.REGIONS_REPLY: RegionsReply,
     Kind.SWITCHOVER_REPLY: SwitchoverReply,
     Kind.HANDOVER_REPLY: HandoverReply,
+    Kind.COLO_REPORT: ColoReport,
     Kind.CHECK_REPLY: CheckReply,
     Kind.START_REPLY: StartReply,
 }

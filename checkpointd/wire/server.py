@@ -89,6 +89,8 @@ class ReplicationServer:
         self._on_tick = on_tick
         self._tick_s = tick_s
         self._posted: deque[Callable[[], object]] = deque()
+        self._poller = zmq.Poller()
+        self._watched: dict[int, Callable[[], None]] = {}  # by descriptor
         self._stopping = False
         self._failure: BaseException | None = None  # what ended the authenticator's thread
         # By route, the newest BULK_ACK that did not fit the send queue. Confirmations are cumulative.
@@ -123,6 +125,18 @@ class ReplicationServer:
         self._posted.append(call)
         self._wake.set()
 
+    def watch(self, fd: int, on_readable: Callable[[], None]) -> None:
+        """Call `on_readable` once in each iteration in which `fd` is readable, and rarely when it is not. Only for the
+        server thread.
+        """
+        self._watched[fd] = on_readable
+        self._poller.register(fd, zmq.POLLIN)
+
+    def unwatch(self, fd: int) -> None:
+        """Undo watch(). The descriptor may be closed already."""
+        del self._watched[fd]
+        self._poller.unregister(fd)
+
     def stop(self) -> None:
         """End run() after the current iteration. Thread-safe."""
         self._stopping = True
@@ -151,7 +165,7 @@ class ReplicationServer:
         return self.authenticator.denied
 
     def _serve(self) -> None:
-        poller = zmq.Poller()
+        poller = self._poller
         for source in (self._control, self._bulk, self._wake.fd):
             poller.register(source, zmq.POLLIN)
         tick_at = time.monotonic()
@@ -171,6 +185,9 @@ class ReplicationServer:
                 self._run_posted()
             if self._bulk in ready:
                 self._receive(self._bulk, Channel.BULK_TO_SECONDARY, _BULK_BATCH)
+            for source in ready:
+                if on_readable := self._watched.get(source):
+                    on_readable()
 
     def _run_posted(self) -> None:
         if self._failure is not None:

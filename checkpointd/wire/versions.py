@@ -43,10 +43,14 @@ class AddedField(NamedTuple):
 
 
 # A release supports its own version and the one before it. 16 is the first that can be negotiated.
-SUPPORTED = VersionRange(16, 16)
+SUPPORTED = VersionRange(16, 17)
 # What the versions after SUPPORTED.oldest have added. Remove an entry when all supported versions have it.
-ADDED_KINDS: dict[str, int] = {}  # the first version that has each Kind, by name
-ADDED_FIELDS: list[AddedField] = []
+# The first version that has each Kind, by name.
+ADDED_KINDS: dict[str, int] = {"COLO_REQUEST": 17, "COLO_REPORT": 17, "MIRROR": 17, "VOUCH": 17}
+ADDED_FIELDS: list[AddedField] = [
+    AddedField(17, "CHECK_REPLY", ("disk_journal",), 0),
+    AddedField(17, "HELLO", ("colo",), assumed=False),
+]
 
 
 class IncompatibleVersionError(WireError):

@@ -119,16 +119,45 @@ groups:
             A failover would fail. Run `checkpointd status` on {{ $labels.instance }} for the cause.
 
       - alert: CheckpointdReplicationStalled
-        # Limited to the protected states: an invalidated or promoted replica receives no commits.
+        # Limited to the protected states: an invalidated or promoted replica receives no commits. In COLO mode the
+        # interval can be minutes.
         expr: >-
           time() - max by (domain, uuid) (checkpointd_last_committed_timestamp_seconds
           and on (uuid, instance, role) checkpointd_state{checkpointd_state=~"protected|standby"} == 1) > 60
+          unless on (uuid) time() - checkpointd_last_committed_timestamp_seconds < 60 + checkpointd_interval_seconds
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#replication-has-stalled"
           summary: "No epoch of {{ $labels.domain }} has been committed for {{ $value | humanizeDuration }}"
           description: >-
             A failover would restore an old epoch. Run `checkpointd status` on both hosts.
+
+      - alert: CheckpointdSecondaryVmLost
+        # Normally the next checkpoint ends this within milliseconds. The secondary reports it also without a primary.
+        expr: >-
+          max by (domain, uuid) (checkpointd_secondary_vm_lost_seconds) > 5
+          or max by (domain, uuid) (checkpointd_colo_vm_lost_seconds) > 5
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#secondary-vm-was-lost"
+          summary: "{{ $labels.domain }} cannot fail over: its secondary VM was lost {{ $value | humanizeDuration }} ago"
+          description: >-
+            Clients have received replies that the last checkpoint does not include, and no later checkpoint has been
+            acknowledged. A forced failover would lose those writes. Run `checkpointd status` on both hosts.
+
+      - alert: CheckpointdColoInactive
+        # An average, because each retry is in effect for a few seconds. Time without protection does not count.
+        expr: >-
+          max by (domain, uuid) (avg_over_time(checkpointd_colo_active[15m]) < 0.5
+          and on (uuid, instance) checkpointd_colo_enabled == 1
+          and on (uuid, instance) time() - checkpointd_protected_timestamp_seconds{role="primary"} > 900)
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#colo-is-not-in-effect"
+          summary: "{{ $labels.domain }} was in COLO mode for only {{ $value | humanizePercentage }} of the last 15 minutes"
+          description: >-
+            The guest is protected, but its replies wait for checkpoints as under Remus. Run `checkpointd status
+            {{ $labels.domain }}` for the reason.
 
       - alert: CheckpointdProtectionEnded
         # Reported by the secondary, because the primary has exited. Expires after an hour: the stop may be intentional.
@@ -210,8 +239,9 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#pauses-are-long"
           summary: "Checkpoints suspend {{ $labels.domain }} for {{ $value | humanizeDuration }} (p99)"
           description: >-
-            The guest is slowed down. Shorten --interval, or set `--interval auto --max-overhead 2%`. For a guest above
-            64 GiB, see vm.max_map_count in `checkpointd check {{ $labels.domain }}`.
+            The guest is slowed down. Shorten --interval, or set `--interval auto --max-overhead 2%`. In COLO mode,
+            shorten --max-interval. For a guest above 64 GiB, see vm.max_map_count in `checkpointd check
+            {{ $labels.domain }}`.
 
       - alert: CheckpointdDaemonUnresponsive
         expr: checkpointd_daemon_up == 0

@@ -123,6 +123,13 @@ class CheckpointRequested(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class ColoChanged(PrimaryEvent):
+    """COLO has come into effect, has ended, or allows other epochs (primary/colo/policy.py)."""
+
+    transfer_ns: int | None  # see Scheduler.stretch()
+
+
+@dataclass(frozen=True, slots=True)
 class Sent(PrimaryEvent):
     """The secondary has confirmed the arrival of every frame that was sent of the part."""
 

@@ -257,6 +257,8 @@ class PrimaryMachine:
                 self.scheduler.request(trigger, self._now)  # without a free arena, it starts as soon as there is one
                 if trigger is Trigger.DISKS_FULL:
                     self._next.disks_full(self._now, awaits_acks=self.acked_epoch is None and self.in_flight > 0)
+            case e.ColoChanged(transfer_ns):
+                self.scheduler.stretch(transfer_ns, self._now)
             case e.Sent(epoch, part):
                 if self._in_flight.delivered(epoch, part, self._now):
                     self._complete_part()
@@ -526,7 +528,7 @@ class PrimaryMachine:
     def _on_arena_overflow(self, event: e.ArenaOverflow) -> None:
         if self._last_epoch_due:
             self._cancel_switchover(problems.last_epoch_too_large(event.dirty, self.policy.arena_pages))
-        if self.state is PrimaryState.PROTECTED:
+        if self.state is PrimaryState.PROTECTED and not self.scheduler.stretched:
             capacity, buffering = self.policy.arena_pages, self.output.buffering
             self._alarm_once(event, problems.arena_overflow(self.epoch, event.dirty, capacity, buffering=buffering))
         self._next.overflowed(event, self._now)
@@ -549,7 +551,7 @@ class PrimaryMachine:
         self._emit(e.ClearDirty(head.arena, head.epoch))
         self.acked_epoch = head.epoch
         self._delay_limit.acked(self._now)
-        self.scheduler.interval.acked(self._now - head.staged_ns)
+        self.scheduler.acked(self._now - head.staged_ns, self._now)
         if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
             self._enter(PrimaryState.PROTECTED, None)
         if self._switchover is not None and self._switchover.step is SwitchoverStep.SENDING:

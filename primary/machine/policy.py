@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.config import ROUND_TRIPS_LOST
-from checkpointd.primary.machine.scheduler import LONGEST_NS, AddedLatency, Fixed, MaxOverhead, OnDemand
+from checkpointd.daemon.config import DEFAULT_MAX_INTERVAL, ROUND_TRIPS_LOST
+from checkpointd.primary.machine.scheduler import LONGEST_NS, AddedLatency, Colo, Fixed, MaxOverhead, OnDemand
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import PrimaryOptions
@@ -78,11 +78,17 @@ def primary_policy(
 
 def interval_policy(options: PrimaryOptions) -> IntervalPolicy:
     # The interval stays below the ack and stall timeouts, because an ack and progress each take an epoch.
-    longest = min(LONGEST_NS, options.ack_timeout, options.stall_timeout // 2)
-    if options.interval is not None and options.on_demand:
-        most = max(options.interval, min(options.max_interval, longest))
-        return OnDemand(options.interval, most, options.max_overhead, longest)
+    longest = min(options.ack_timeout, options.stall_timeout // 2)
+    if options.mode != "colo":
+        longest = min(LONGEST_NS, longest)
     if options.interval is not None:
+        most = max(
+            options.interval, min(options.max_interval or DEFAULT_MAX_INTERVAL[options.mode or "remus"], longest)
+        )
+        if options.mode == "colo":
+            return Colo(options.interval, most)
+        if options.on_demand:
+            return OnDemand(options.interval, most, options.max_overhead, longest)
         return Fixed(options.interval)
     if options.max_overhead is not None:
         return MaxOverhead(options.max_overhead, longest)

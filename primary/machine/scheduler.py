@@ -1,7 +1,8 @@
 """Decides when the next checkpoint starts. Pure; times are nanoseconds.
 
 The interval is the time between the starts of two checkpoints. It is fixed (--interval TIME), adapts to a target
-(--interval auto), or ends as soon as output waits (--on-demand). A Trigger can start a checkpoint earlier.
+(--interval auto), ends as soon as output waits (--on-demand), or is stretched while a secondary VM vouches for output
+(--mode colo). A Trigger can start a checkpoint earlier.
 """
 
 from __future__ import annotations
@@ -122,7 +123,18 @@ class OnDemand:
         return OnDemandInterval(self)
 
 
-IntervalPolicy: TypeAlias = Fixed | MaxOverhead | AddedLatency | OnDemand
+@dataclass(frozen=True, slots=True)
+class Colo:
+    """--mode colo: the interval is `min_ns` while Remus is in effect, and otherwise up to `longest_ns`."""
+
+    min_ns: int
+    longest_ns: int
+
+    def create(self) -> Interval:
+        return ColoInterval(self)
+
+
+IntervalPolicy: TypeAlias = Fixed | MaxOverhead | AddedLatency | OnDemand | Colo
 
 
 class AdaptiveInterval(Interval):
@@ -208,6 +220,60 @@ class OnDemandInterval(Interval):
         self.ns = max(round(ns), self._min)
 
 
+class ColoInterval(Interval):
+    """The interval of --mode colo.
+
+    After a divergence, output waits for all pages of the epoch. So the stretched interval has two limits, like
+    OnDemandInterval: the arena, and the time for the transfer. But each checkpoint costs a rollback, and so it does not
+    grow in small steps: it is extrapolated from the last epoch. That errs on the short side, because a guest dirties
+    the same pages repeatedly.
+    """
+
+    def __init__(self, policy: Colo) -> None:
+        super().__init__(policy.min_ns)
+        self._policy = policy
+        self.transfer_ns: int | None = None  # see Scheduler.stretch()
+        self._affordable = policy.min_ns  # the longest interval within both limits
+        self._fill = 0.0  # of the last checkpoint
+        self._after = 0
+        self._sample: tuple[int, float, int] | None = None  # length, fill and transfer time of the last acked epoch
+        self._fastest = LONGEST_NS  # the shortest ack time, which is the fixed cost of an epoch
+
+    @property
+    def min_ns(self) -> int:
+        return self._policy.min_ns
+
+    def stretch(self, transfer_ns: int | None) -> None:
+        self.transfer_ns = transfer_ns
+        self._extrapolate()
+
+    def paused(self, pause_ns: int, fill: float, after_ns: int) -> None:
+        self._fill, self._after = fill, after_ns
+
+    def overflowed(self, fill: float) -> None:
+        self._sample = None
+        self._move(self._affordable * MAX_FILL / max(fill, 1.0))
+
+    def acked(self, ack_ns: int) -> None:
+        self._fastest = min(self._fastest, ack_ns)
+        self._sample = (self._after, self._fill, ack_ns - self._fastest)
+        self._extrapolate()
+
+    def _extrapolate(self) -> None:
+        """An epoch beyond a limit can only shorten the interval, and one within both can only lengthen it."""
+        if self._sample is None:
+            self._move(self._affordable)
+            return
+        length_ns, fill, transfer_ns = self._sample
+        load = max(fill / MAX_FILL, transfer_ns / (self.transfer_ns or self.min_ns / 2))  # 1: at a limit
+        estimate = length_ns / load if load else LONGEST_NS
+        self._move(min(self._affordable, estimate) if load > 1 else max(self._affordable, estimate))
+
+    def _move(self, ns: float) -> None:
+        self._affordable = min(max(round(ns), self.min_ns), self._policy.longest_ns)
+        self.ns = self._affordable if self.transfer_ns else self.min_ns
+
+
 def _average(expected: float | None, seen: float) -> float:
     return seen if expected is None else expected + EWMA_WEIGHT * (seen - expected)
 
@@ -220,6 +286,10 @@ class Trigger(StrEnum):
     OUTPUT_FULL = "output-full"  # the output buffer is half full; once it is full, packets are dropped
     DISKS_FULL = "disks-full"  # the write log is half full; once it is full, the guest's writes block
     OUTPUT_WAITS = "output-waits"  # the guest has sent a packet (--on-demand)
+    DIVERGED = "diverged"  # COLO: the output of the secondary VM differs
+    OUTPUT_LATE = "output-late"  # COLO: a packet has waited for a vouch for too long
+    MEMORY_FULL = "memory-full"  # COLO: the dirty pages would fill MAX_FILL of an arena
+    VM_LOST = "vm-lost"  # COLO: the secondary VM has ended while it was the copy to promote
 
 
 class Scheduler:
@@ -235,10 +305,11 @@ class Scheduler:
         self.early = dict.fromkeys(Trigger, 0)  # how often request() has advanced a checkpoint
         self._started = now  # start of the last attempt
         self._after = 0  # time between the last two attempts
+        self._requested = False  # request() has been called since the last attempt
         self._not_before = now  # request() schedules no checkpoint before this
         self._output_not_before = now  # the same for OUTPUT_WAITS
-        # A token bucket for OUTPUT_WAITS. Each checkpoint advances this time by the minimum interval. It falls behind
-        # the clock while checkpoints are rarer, which allows a burst of BURST_EPOCHS.
+        # A token bucket for OUTPUT_WAITS and DIVERGED. Each checkpoint advances this time by the minimum interval. It
+        # falls behind the clock while checkpoints are rarer, which allows a burst of BURST_EPOCHS.
         self._bucket_ns = now
         self._suspend_requested_ns: int | None = (
             None  # time of a suspend request that has timed out and is still pending
@@ -246,19 +317,52 @@ class Scheduler:
 
     def request(self, trigger: Trigger, now: int) -> None:
         """Advance the next checkpoint: to now, or to when the guest has run for as long as it was last suspended.
-        Checkpoints for OUTPUT_WAITS are at least `interval.min_ns` apart on average.
+        Checkpoints for OUTPUT_WAITS and DIVERGED are at least `interval.min_ns` apart on average.
         """
+        self._requested = True
         earliest = max(now, self._not_before)
         if trigger is Trigger.OUTPUT_WAITS:
             earliest = max(now + COALESCE_NS, self._output_not_before, self._bucket_ns)
+        elif trigger is Trigger.DIVERGED:
+            earliest = max(now, self._output_not_before, min(self._bucket_ns, self._started + self.interval.min_ns))
+        elif trigger is Trigger.OUTPUT_LATE:  # it is repeated, and must not cut short the delay after a failed attempt
+            earliest = max(now, self._output_not_before)
         if earliest < self.next_start:
             self.early[trigger] += 1
             self.next_start = earliest
 
+    @property
+    def stretched(self) -> bool:
+        """Whether COLO is in effect."""
+        return isinstance(self.interval, ColoInterval) and self.interval.transfer_ns is not None
+
+    def stretch(self, transfer_ns: int | None, now: int) -> None:
+        """Use an interval whose epochs take up to `transfer_ns` to send. None: return to the interval of Remus.
+
+        The next periodic checkpoint of Remus is dropped, because it would make the secondary VM start over.
+        """
+        assert isinstance(self.interval, ColoInterval), "only --mode colo stretches the interval"
+        self.interval.stretch(transfer_ns)
+        if transfer_ns is None:
+            self._apply_shorter_interval(now)
+        elif not self._requested and self.overdue_since is None:
+            self.next_start = max(self.next_start, self._started + self.interval.ns)
+
+    def acked(self, ack_ns: int, now: int) -> None:
+        """Record the time from an epoch's capture to its ack, which may show that a stretched interval is too long."""
+        before = self.interval.ns
+        self.interval.acked(ack_ns)
+        if self.interval.ns < before:
+            self._apply_shorter_interval(now)
+
+    def _apply_shorter_interval(self, now: int) -> None:
+        """Advance the next checkpoint, which was scheduled with the earlier interval."""
+        self.next_start = min(self.next_start, max(now, self._not_before, self._started + self.interval.ns))
+
     def start(self, now: int) -> None:
         """Record the start of an attempt, and schedule the next one."""
         self._after, self._started = now - self._started, now
-        self._suspend_requested_ns = None
+        self._requested, self._suspend_requested_ns = False, None
         punctual = now - self.next_start <= JITTER_TOLERANCE * self.interval.min_ns
         since = self.next_start if punctual else now
         self.next_start = since + self.interval.ns

@@ -142,6 +142,10 @@ class MemoryCapture:
             self._seal(index, [])
         return outcome
 
+    def count_dirty(self) -> int:
+        """Return the number of pages that a checkpoint would capture now."""
+        return native.count_dirty(self._table, self.dirty.pending)
+
     def clear_frames(self, index: int) -> None:
         """Leave arena `index` empty, for a part that contains only disk writes."""
         self._sealed[index] = []

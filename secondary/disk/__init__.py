@@ -7,10 +7,10 @@ secondary.
 
 from __future__ import annotations
 
+from checkpointd.block.write_set import Write as Write
 from checkpointd.secondary.disk.files import DirectFile as DirectFile
 from checkpointd.secondary.disk.files import UndoFile as UndoFile
 from checkpointd.secondary.disk.files import make_journal as make_journal
-from checkpointd.secondary.disk.merge_writes import Write as Write
 from checkpointd.secondary.disk.store import DiskError as DiskError
 from checkpointd.secondary.disk.store import DiskFailedError as DiskFailedError
 from checkpointd.secondary.disk.store import DiskFullError as DiskFullError

@@ -4,17 +4,29 @@ maintains their change logs.
 A consistent replica equals one sync point, and needs no change log. Its journal names the epoch by term and number;
 the file UUID.sessions beside it translates that into the session's identifier. Any other volume has a baseline only if
 it has a valid change log, as the old primary's has after a failover, and as a replica has during a resync.
+
+After a disk overlay was merged, the journal still names the same epoch. The merged regions are recorded in the same
+file as the sessions, so no process can find the sync point without them.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
-from checkpointd.block.superblock import DiskState, journal_of, read_superblock
-from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, region_count, resized
+from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
+from checkpointd.block.tracking.baseline import (
+    REGION_BYTES,
+    Baseline,
+    SyncPoints,
+    compress,
+    decompress,
+    region_count,
+    resized,
+)
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.store import DiskFailedError
@@ -24,8 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
 
-    from checkpointd.block.superblock import EpochId
-    from checkpointd.secondary.disk.merge_writes import Write
+    from checkpointd.block.write_set import Write, WriteSet
     from checkpointd.secondary.disk.store import DiskStore
 
 log = logging.getLogger(__name__)
@@ -39,9 +50,30 @@ class SessionRange(NamedTuple):
     first: int
 
 
-class _SessionsFile(NamedTuple):
+_Bitmap: TypeAlias = Annotated[bytes, codec.EncodedAs(bytes, compress, decompress)]
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class _Merge:
+    """The regions in which a merged disk overlay may have changed the volumes."""
+
+    synced: EpochId  # valid while the journal names this epoch. A later one comes with a resync of these regions
+    checkpoint: int  # the epoch of the guest's memory that the volumes no longer belong to
+    dirty: dict[str, _Bitmap]  # by disk
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class _SessionsFile:
     store: str  # DiskStore.name
     sessions: list[SessionRange]  # newest first
+    merge: _Merge | None = None
+
+    def merged(self, synced: EpochId, disk: str, size: int) -> bytes:
+        """Return the bitmap of the regions in which a disk of `size` bytes may differ from the epoch `synced`."""
+        dirty = self.merge.dirty.get(disk, b"") if self.merge and self.merge.synced == synced else b""
+        return dirty[: region_count(size)].ljust(region_count(size), b"\0")
 
 
 def sync_point(sessions: Iterable[SessionRange], epoch: EpochId) -> SyncPoints | None:
@@ -75,7 +107,7 @@ class Baselines:
         self._journal = journal_of(state_dir, uuid)
         self._path = self._journal.with_suffix(".sessions")
         self._state_dir = state_dir
-        self._sessions: list[SessionRange] = []
+        self._stored = _SessionsFile("", [])  # as of the last begin() or will_merge()
         self._sizes: Mapping[str, int] = {}
         self._reported: dict[int, Baseline] = {}  # from the change logs as of begin(), by disk number
         self._dirty: dict[str, bytearray] = {}  # the bitmap in each change log that a resync has to maintain
@@ -84,11 +116,9 @@ class Baselines:
         """Start a session, before anything of it is written. `first`: its first epoch. Raises DiskFailedError."""
         self.session, self._sizes, self._reported, self._dirty = os.urandom(16).hex(), sizes, {}, {}
         with self._errors():
-            sessions = with_session(
-                self._load(store), SessionRange(self.session, *first), (store.synced, store.committed)
-            )
-            atomic.put(self._path.parent, self._path.name, codec.dumps(_SessionsFile(store.name, sessions)))
-            self._sessions = sessions
+            old = self._load(store)
+            sessions = with_session(old.sessions, SessionRange(self.session, *first), (store.synced, store.committed))
+            self._store(replace(old, sessions=sessions))
             for number, (disk, size) in enumerate(sizes.items()):
                 if store.state is DiskState.CONSISTENT or store.mismatch:
                     self._log(disk).remove()
@@ -100,14 +130,15 @@ class Baselines:
         """Return the baselines for HELLO_ACK, by disk number."""
         if store.state is not DiskState.CONSISTENT:
             return self._reported
-        sessions, synced = self._sessions, store.synced
+        stored, synced = self._stored, store.synced
+        sessions = stored.sessions
         point = sync_point(sessions, synced)
         # Pending writes of another session may be another primary's.
         if point is None or (
             store.unsynced and _session_of(sessions, store.committed) != _session_of(sessions, synced)
         ):
             return {}
-        return {n: Baseline((point,), bytes(region_count(size))) for n, size in enumerate(self._sizes.values())}
+        return {n: Baseline((point,), stored.merged(synced, *disk)) for n, disk in enumerate(self._sizes.items())}
 
     def is_clean(self, disk: int, region: int, digest: bytes) -> bool:
         """Return whether an entry of UNCHANGED refers to the reported baseline, and the region is clean there."""
@@ -139,6 +170,38 @@ class Baselines:
             for disk in changed:
                 self._log(disk).mark(bytes(self._dirty[disk]))
 
+    def will_merge(self, store: DiskStore, checkpoint: int, layers: Iterable[WriteSet]) -> None:
+        """Record the regions of a disk overlay, before it is merged into synced volumes that belong to the epoch
+        `checkpoint` of the guest's memory. Needs no free space. Raises DiskFailedError.
+        """
+        old = self._stored
+        dirty = {disk: bytearray(old.merged(store.synced, disk, size)) for disk, size in self._sizes.items()}
+        for layer in layers:
+            for disk, (start, end, _) in layer:
+                first, last = start // REGION_BYTES, region_count(end)
+                dirty[disk][first:last] = b"\1" * (last - first)
+        merge = _Merge(store.synced, checkpoint, {disk: bytes(bitmap) for disk, bitmap in dirty.items()})
+        try:
+            self._store(replace(old, merge=merge))
+        except OSError as error:
+            with self._errors():
+                atomic.remove(self._path.parent, self._path.name)
+            self._stored = _SessionsFile(store.name, [])
+            log.warning(
+                "Cannot record the secondary VM's writes in %s: %s. The failover continues, and the next resync "
+                "compares the entire disk. Check the free space of --state-dir.",
+                self._path,
+                error.strerror,
+            )
+
+    def is_merged(self, store: DiskStore, checkpoint: int) -> bool:
+        """Return whether an earlier process has begun to merge a disk overlay over this epoch of the guest's memory.
+        Raises DiskFailedError.
+        """
+        with self._errors():
+            merge = self._load(store).merge
+        return merge is not None and (merge.synced, merge.checkpoint) == (store.synced, checkpoint)
+
     def resynced(self) -> None:
         """Remove the change logs, because the volumes have become a replica. Raises DiskFailedError."""
         with self._errors():
@@ -151,12 +214,14 @@ class Baselines:
         it cannot prevent a failover.
         """
         try:
-            point, superblock = sync_point(self._load(store), store.synced), read_superblock(self._journal)
+            stored = self._load(store)
+            point, superblock = sync_point(stored.sessions, store.synced), read_superblock(self._journal)
             if point is None or superblock is None:
                 return
             samples = VolumeFingerprint.unpack(superblock.samples, superblock.disks)
             for disk, path in paths.items():
-                self._log(disk).reset(path, superblock.disks[disk], point, samples.offsets(disk))
+                size = superblock.disks[disk]
+                self._log(disk).reset(path, size, point, samples.offsets(disk), stored.merged(store.synced, disk, size))
         except OSError as error:
             log.warning(
                 "Cannot start a change log: %s. The next resync compares the entire disk. Protection continues. If "
@@ -167,13 +232,18 @@ class Baselines:
     def _log(self, disk: str) -> ChangeLog:
         return ChangeLog(self._state_dir, self._uuid, disk)
 
-    def _load(self, store: DiskStore) -> list[SessionRange]:
-        """Return the sessions of a store's journal, newest first. Raises OSError."""
-        try:
+    def _load(self, store: DiskStore) -> _SessionsFile:
+        """Return the sessions of a store's journal. Raises OSError."""
+        with suppress(FileNotFoundError, codec.CodecError):
             stored = codec.loads(_SessionsFile, self._path.read_bytes())
-            return stored.sessions if stored.store == store.name else []
-        except (FileNotFoundError, codec.CodecError):
-            return []
+            if stored.store == store.name:
+                return stored
+        return _SessionsFile(store.name, [])
+
+    def _store(self, content: _SessionsFile) -> None:
+        """Replace the file durably. Raises OSError."""
+        atomic.put(self._path.parent, self._path.name, codec.dumps(content))
+        self._stored = content
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

@@ -12,6 +12,7 @@ import fcntl
 import mmap
 import os
 import stat
+import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -37,7 +38,10 @@ class File(Protocol):
     size: int  # bytes
     sector: int  # bytes; the alignment of every read and write
 
-    def read(self, offset: int, length: int) -> bytes: ...
+    def read(self, offset: int, length: int) -> bytes:
+        """Read from the file. Any thread may call this. Bytes that are being written meanwhile are undefined."""
+        ...
+
     def write(self, offset: int, data: BytesLike) -> None: ...
     def sync(self) -> None:
         """Flush all writes to stable storage."""
@@ -57,7 +61,7 @@ class LogFile(File, Protocol):
 
 
 class DirectFile:
-    """A block device or raw file. Only one thread at a time may use it."""
+    """A block device or raw file. Only one thread at a time may use it, except for read()."""
 
     def __init__(self, path: Path, calls: PendingCalls | None = None) -> None:
         """Open the file exclusively. `calls` times all I/O.
@@ -82,8 +86,9 @@ class DirectFile:
             self._fd = os.open(path, flags & ~os.O_DIRECT)
         if not flags & os.O_EXCL:
             self._lock(path)
-        self._buffer = mmap.mmap(-1, STEP)  # page-aligned, as O_DIRECT requires
-        self._view = memoryview(self._buffer)
+        self._buffer = mmap.mmap(-1, 2 * STEP)  # page-aligned, as O_DIRECT requires
+        self._view = memoryview(self._buffer)  # the first half is for writes, the second for reads
+        self._reading = threading.Lock()  # held during read() and close()
         try:
             self._opened = os.fstat(self._fd)
             self.is_raw_file = stat.S_ISREG(self._opened.st_mode)
@@ -97,15 +102,19 @@ class DirectFile:
 
     def read(self, offset: int, length: int) -> bytes:
         found = bytearray()
-        if not self._direct:  # a scrub must read the disk, not a cached copy
-            os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
-        while len(found) < length:
-            step = min(STEP, length - len(found))
-            with self._calls.timing(self.name):
-                got = os.preadv(self._fd, [self._view[:step]], offset + len(found))
-            if not got:
-                raise OSError(errno.EIO, f"ends at byte {offset + len(found)}")
-            found += self._view[:got]
+        with self._reading:
+            if self._fd < 0:
+                raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+            if not self._direct:  # a scrub must read the disk, not a cached copy
+                os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
+            while len(found) < length:
+                step = min(STEP, length - len(found))
+                # Released here, because a traceback could otherwise keep the buffer from being closed.
+                with self._calls.timing(self.name), self._view[STEP : STEP + step] as piece:
+                    got = os.preadv(self._fd, [piece], offset + len(found))
+                    found += piece[:got]
+                if not got:
+                    raise OSError(errno.EIO, f"ends at byte {offset + len(found)}")
         return bytes(found)
 
     def write(self, offset: int, data: BytesLike) -> None:
@@ -166,11 +175,12 @@ class DirectFile:
 
     def close(self) -> None:
         """Close the file. Idempotent."""
-        if self._fd >= 0:
-            self._view.release()
-            self._buffer.close()
-            os.close(self._fd)
-            self._fd = -1
+        with self._reading:
+            if self._fd >= 0:
+                self._view.release()
+                self._buffer.close()
+                os.close(self._fd)
+                self._fd = -1
 
     def _lock(self, path: Path) -> None:
         """Lock a raw file against a second user, as O_EXCL does for a block device. A guest's loop device ignores

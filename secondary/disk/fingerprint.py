@@ -23,14 +23,14 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from checkpointd.secondary.disk.merge_writes import WriteSet
+from checkpointd.block.write_set import WriteSet
 from checkpointd.secondary.disk.records import SECTOR
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+    from checkpointd.block.write_set import Extent
     from checkpointd.secondary.disk.files import File
-    from checkpointd.secondary.disk.merge_writes import Extent
 
 SAMPLES_PER_DISK: Final = 6  # those of 16 disks fit the superblock, which has 4 KiB
 SAMPLES_PER_BATCH: Final = 2  # new ones per disk; few, so that the next batch seldom overwrites all

@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.superblock import BLOCK, EpochId
+from checkpointd.block.write_set import RUN, Extent, WriteSet
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
-from checkpointd.secondary.disk.merge_writes import RUN, Extent, WriteSet
 from checkpointd.util.domain_info import DISKS_MAX
 
 if TYPE_CHECKING:
@@ -84,6 +84,11 @@ class Batch:
 def batch_bytes(count: int, size: int) -> int:
     """Return the size in the journal of a batch that has `count` extents with `size` bytes of data."""
     return -(-(_HEAD.size + count * _EXTENT.size + size) // BLOCK) * BLOCK
+
+
+def batch_capacity(area: int) -> int:
+    """Return the bytes of extent table and data that a batch can have in an area of `area` bytes."""
+    return area - _HEAD.size
 
 
 def length_of(block: bytes, limit: int) -> int:

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 
 from checkpointd.block.io_stall import PendingCalls
 from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
+from checkpointd.block.write_set import Write
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import UndoFile, make_journal, open_exclusively
-from checkpointd.secondary.disk.merge_writes import Write
 from checkpointd.secondary.disk.records import split
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.store import (
@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.block.io_stall import Stall
+    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.block.write_set import WriteSet
     from checkpointd.secondary.disk.files import DirectFile
     from checkpointd.secondary.disk.records import UnchangedRegion
     from checkpointd.secondary.receive.budget import Budget
@@ -109,6 +111,7 @@ class GuestDisks:
         self._needs_all_regions = False  # the volumes were inconsistent, so the resync must cover every region
         self._error: DiskError | None = None  # what has ended the session; the next one is refused with it
         self._replica: int | None = None  # the committed epoch of the guest's memory that the volumes belong to
+        self._merged = False  # they also have writes of the secondary VM, until the next commit
         self._final_pending: EndReason | None = None  # how the guest has ended, until its last writes are synced
         self._handed_over_epoch: EpochId | None = None  # the result of DiskStore.hand_over(), until the next session
 
@@ -430,7 +433,7 @@ class GuestDisks:
         """Add the admitted writes to the replica. sync() flushes them to the volumes."""
         if self._store is not None:
             self._store.commit(EpochId(self._term, epoch))
-            self._replica, self._closed = epoch, self._seen
+            self._replica, self._closed, self._merged = epoch, self._seen, False
             self._committed_point = self._point
 
     def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
@@ -512,14 +515,56 @@ class GuestDisks:
         with self._sizing:
             return self._memory.resize(store.waiting + more if store is self._store else 0)
 
-    # ------------------------------------------------------------ failover and end of session
+    # ------------------------------------------------------------ the secondary VM
 
-    def sync_for_failover(self, epoch: int | None) -> EpochId | None:
-        """Flush all committed writes before the guest is started from `epoch`. Return the last epoch that has changed
-        the volumes, for reopen_for_failover(); None: the guest has no disks. Raises StateError.
+    def overlay(self) -> DiskOverlay | None:
+        """Return an empty disk overlay for a secondary VM, which the caller closes. None: the guest has no disks.
+        Raises StateError if the volumes are not at a checkpoint.
         """
         if not self._disks:
             return None
+        if self._store is None or self._replica is None or self._merged:
+            raise DiskError("The disks are not at a checkpoint, so the secondary VM cannot start. It is retried.")
+        return self._store.overlay()
+
+    def merge(self, overlay: DiskOverlay) -> None:
+        """Write the overlay of a paused and drained secondary VM to the volumes and to stable storage. The VM's base
+        must be the committed epoch. Discards the primary's uncommitted writes, and admits none until the next begin().
+
+        Raises StateError. May be called again, after an error or after hand_over().
+        """
+        store, checkpoint = self._store, self._replica
+        if self._handed_over_epoch is not None or (store is not None and store.state is DiskState.IN_USE):
+            return
+        if store is None or checkpoint is None or overlay.base is not store:
+            raise DiskError(
+                "The volumes were closed while the secondary VM used them. The guest is not started. See "
+                "`checkpointd runbook promotion-failed`."
+            )
+
+        def will_merge(layers: list[WriteSet]) -> None:
+            self._baselines.will_merge(store, checkpoint, layers)
+            self._merged = True
+
+        self._accepting = False
+        store.merge(overlay, will_merge)
+        self._resize_reservation(store)
+
+    # ------------------------------------------------------------ failover and end of session
+
+    def sync_for_failover(self, epoch: int | None, *, merged: bool = False) -> EpochId | None:
+        """Flush all committed writes before the guest is started from `epoch`. Return the last epoch that has changed
+        the volumes, for reopen_for_failover(); None: the guest has no disks. Raises StateError.
+
+        `merged`: the guest is the secondary VM, whose overlay merge() has written.
+        """
+        if not self._disks:
+            return None
+        if self._merged and not merged:
+            raise StateError(
+                f"The disks have writes of the secondary VM, so the guest cannot resume from epoch {epoch}. It can be "
+                "booted from them. See `checkpointd runbook promotion-failed`."
+            )
         if self._replica != epoch:
             raise StateError(
                 f"The disks are not at epoch {epoch} of the guest's memory. The guest is not started. See "
@@ -538,6 +583,7 @@ class GuestDisks:
         self._paths = self._find(info)
         store = self._store = self._open(info, self._paths, untouched=True)
         if store.state is DiskState.CONSISTENT and store.synced == disks:
+            self._merged = self._baselines.is_merged(store, epoch)
             self._replica = epoch
             return
         found = store.mismatch or f"They are {store.state}, at epoch {store.synced.number}."

@@ -29,11 +29,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from checkpointd.block.geometry import Geometry
+from checkpointd.block.overlay import DiskOverlay
 from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.block.write_set import Extent, Write, WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import Sentinels, VolumeFingerprint
-from checkpointd.secondary.disk.journal import Batch, batch_bytes, length_of
-from checkpointd.secondary.disk.merge_writes import Extent, Write, WriteSet
+from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity, length_of
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
@@ -283,6 +285,51 @@ class DiskStore:
             self._closed = True
             for file in (self._journal, self._log.file, *self._volumes.values()):
                 file.close()
+
+    # ------------------------------------------------------------ the secondary VM
+
+    def overlay(self) -> DiskOverlay:
+        """Return an empty disk overlay over the committed epoch. Each of its layers fits the journal."""
+        return DiskOverlay(self, batch_capacity(self._area))
+
+    def geometry(self, disk: str) -> Geometry:
+        """Return the size of a disk and the sector size of its volume. Raises KeyError."""
+        return Geometry(self.sizes[disk], self._volumes[disk].sector)
+
+    def read_committed(self, disk: str, offset: int, length: int) -> bytearray:
+        """Read whole sectors of the committed epoch, without waiting for a sync(). Any thread may call this. A commit
+        during the call may be visible in part. Raises DiskError.
+        """
+        self._require_state(DiskState.CONSISTENT)
+        with self._memory:  # first: a concurrent sync() then changes the volume only where these writes cover it
+            batch = self._batch
+            pending = [*([batch.writes] if batch else []), self._committed]
+            written = [extent for writes in pending for extent in writes.within(disk, offset, offset + length)]
+        with _errors_of(self._volumes[disk]):
+            return apply_extents(bytearray(self._volumes[disk].read(offset, length)), offset, written)
+
+    def merge(self, overlay: DiskOverlay, will_merge: Callable[[list[WriteSet]], None]) -> None:
+        """Move the writes of an overlay() to the volumes, in one batch for each layer, and discard the admitted ones.
+
+        `synced` does not advance, although the volumes then differ from that epoch. So the caller must record the
+        difference durably in `will_merge`, which is called with the layers once `synced` is final.
+
+        Raises DiskError, or what `will_merge` raises. The next call resumes at the failed step.
+        """
+        self._require_state(DiskState.CONSISTENT)
+        self.discard_admitted()
+        self.sync()
+        if layers := overlay.seal():
+            will_merge(layers)
+            failpoints.point("disk.merge-recorded")
+        for layer in layers:
+            with self._memory:
+                self._committed.update(layer)
+                self.committed, self._committed_time = self.synced, self._clock()
+            overlay.remove(layer)
+            failpoints.point("disk.merge-committed")
+            self.sync()
+        failpoints.point("disk.merged")
 
     # ------------------------------------------------------------ administration
 

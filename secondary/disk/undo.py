@@ -17,8 +17,8 @@ import struct
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.superblock import BLOCK, UndoEnd
+from checkpointd.block.write_set import RUN, Extent, WriteSet
 from checkpointd.secondary.disk.journal import digest
-from checkpointd.secondary.disk.merge_writes import RUN, Extent, WriteSet
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -28,6 +28,8 @@ class ServerLink(Protocol):
     def send(self, peer: Peer, message: messages.FromSecondary, *, session: int, term: int) -> SendResult: ...
     def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> SendResult: ...
     def post(self, call: Callable[[], None]) -> None: ...
+    def watch(self, fd: int, on_readable: Callable[[], None]) -> None: ...
+    def unwatch(self, fd: int) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,7 @@ class DriverContext:
     on_state: Callable[[StateChange], None]
     # (UUID, the guest's host): the other guests that a fence of this guest would stop too. Thread-safe.
     neighbours: Callable[[str, HostIdentity], list[PeerLiveness]]
+    check_vm_memory: Callable[[], str | None]  # why the secondary VMs of all guests do not fit into this host's memory
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 The driver runs on the server thread. Blocking work runs on per-guest threads, so that heartbeats are always answered:
 the *replica* thread (admit, commit, digests, export, start), the *fencer* thread (probe, fence, terms) and the *disks*
-thread (sync).
+thread (sync). secondary/colo/driver.py runs the guest's secondary VM, if it has one.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.fencing.base import FenceResult, NoFence
 from checkpointd.ha.ownership import Side
 from checkpointd.native import DigestKey
+from checkpointd.secondary.colo.driver import GuestAccess, SecondaryVmDriver
 from checkpointd.secondary.disk.flusher import DiskFlusher
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.secondary.guest.context import DriverContext, ServerLink
     from checkpointd.secondary.replica.worker import ReplicaWorker
-    from checkpointd.util.domain_info import HostIdentity
+    from checkpointd.util.domain_info import DomainInfo, HostIdentity
     from checkpointd.wire.frames import BytesLike
     from checkpointd.wire.server import Peer
 
@@ -133,16 +134,19 @@ class GuestDriver:
         self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._on_volume_changed)
         self.freezer = VolumeFreezer(worker.disks, self._disk_jobs, link.post, clock)
         self._switchover = SwitchoverResponder(f"switchover-{uuid[:8]}", self.machine, link)
+        access = GuestAccess(self.machine, self.handle, self._send, worker, self._replica_jobs, metrics)
+        self._colo = SecondaryVmDriver(uuid, access, link, clock, context.check_vm_memory)
         self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall_reported = False
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
         self._alarm: Problem | None = None  # the last one, for status
         self._next_poll_ns: int | None = 0  # of the promoted guest; None: a poll is in progress
         self._failover_cause = "peer-timeout"  # for the metrics
-        self._suspect_since_ns = 0  # an operator's earlier override does not cover the suspect replica
+        self._defect_since_ns = 0  # an operator's earlier override does not cover the replica's latest defect
         metrics.state(str(self.machine.state))
         metrics.follow_ready(lambda: not self.not_ready())
         metrics.follow_split_brain(self._has_conflict)
+        metrics.follow_secondary_vm(self._colo.status, lambda: self.machine.promotes_vm)
 
     # ------------------------------------------------------------ queries
 
@@ -186,6 +190,11 @@ class GuestDriver:
         hello = self._connections.hello
         return 0 if hello is None or self.is_idle or self.state in PROMOTED else hello.info.ram_pages
 
+    @property
+    def secondary_vm_guest(self) -> DomainInfo | None:
+        """The guest's description, if it has a secondary VM or one is being created."""
+        return self._hello.info if self._colo.machine.has_vm else None
+
     def owns(self, peer: Peer, header: Header) -> bool:
         """Return whether a message belongs to the current session, and this peer opened that session."""
         return self._connections.owns(peer.key, header.session, header.term)
@@ -228,7 +237,7 @@ class GuestDriver:
             return stall
         if state not in READY_STATES or machine.session.resync_reason:
             return self._reporter.reason or machine.session.resync_reason
-        return self._monitor.problem() if state is SecondaryState.STANDBY else None
+        return machine.session.vm_lost or self._monitor.problem() if state is SecondaryState.STANDBY else None
 
     def status(self) -> ReplicaStatus:
         """Return a snapshot of this guest. Thread-safe."""
@@ -246,6 +255,7 @@ class GuestDriver:
             fence_problem=self._monitor.fence_problem,
             alarm=self._alarm,
             warm=self._worker.warm(),
+            secondary_vm=self._colo.status(),
         )
 
     def _storage_stall(self) -> Problem | None:
@@ -299,7 +309,10 @@ class GuestDriver:
                 self.handle(ev.InvalidateReceived(session, reason, keep_pages))
             case messages.End(reason, disks):
                 self.handle(ev.EndReceived(session, reason, disks))
-            case messages.SwitchoverRequest():
+            case messages.ColoRequest(attempt):
+                self._reporter.in_colo_mode = True
+                self._colo.on_request(attempt)
+            case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # otherwise it is repeated
                 self._replica_jobs.submit(self._worker.prepare, ignore_result)
                 self._switchover.check_ready(partial(self._check_can_start, self._hello), self._send)
 
@@ -317,6 +330,9 @@ class GuestDriver:
 
     def on_bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
         """Handle a bulk frame of the current session and term. Raises FrameError."""
+        if header.kind is Kind.MIRROR:  # on a separate connection, whose faults do not suspend the session
+            self._colo.on_mirror(peer, header, payload)
+            return
         self._connections.bulk_peer = peer
         if header.kind is Kind.DIGESTS_REQUEST:
             self._send_digests(peer)
@@ -374,6 +390,7 @@ class GuestDriver:
     def tick(self, now_ns: int) -> None:
         unreachable_ns = self._tick_liveness(now_ns)
         self._receiver.tick()
+        self._colo.tick()
         self._tick_disks(now_ns)
         if self._digests:
             self._digests.tick()
@@ -421,15 +438,16 @@ class GuestDriver:
     # ------------------------------------------------------------ events and instructions
 
     def handle(self, event: ev.SecondaryEvent) -> None:
-        before, was_suspect = self.state, self.machine.suspect
+        before, defects = self.state, self.machine.defects
         instructions = self.machine.handle(event)
-        if self.machine.suspect and not was_suspect:
-            self._suspect_since_ns = self._clock()
+        if self.machine.defects != defects:
+            self._defect_since_ns = self._clock()
         self.trace.record(event, instructions, self.state)
         for instruction in instructions:
             self._execute(instruction)
         if self.state is not before:
             self._on_state_change(before, self.state)
+        self._colo.follow()
 
     def _on_state_change(self, before: SecondaryState, after: SecondaryState) -> None:
         detector, now_ns = self._liveness.detector, self._clock()
@@ -473,6 +491,8 @@ class GuestDriver:
                 if final:
                     self._reporter.acked_ns = self._clock()
                 failpoints.point("secondary.after-ack")
+            case ev.SendVouch():
+                self._colo.send_vouch(step)
             case ev.SendCommitted(epoch, commit_ns, audited):
                 self._send(messages.Committed(epoch, commit_ns, audited))
             case ev.SendResyncRequest(reason):
@@ -495,26 +515,23 @@ class GuestDriver:
                 self._fencer_jobs.submit(partial(self._fencer.probe, attempt, self._last_contact_ns()), self._on_probed)
             case ev.FencePeer(attempt):
                 self._fence(attempt, self._last_contact_ns(), override_only=False)
-            case ev.RequireOverride(attempt, _, suspect):
-                since_ns = max(self._last_contact_ns(), self._suspect_since_ns if suspect else 0)
+            case ev.RequireOverride(attempt, _, defects):
+                since_ns = max(self._last_contact_ns(), self._defect_since_ns if defects else 0)
                 self._fence(attempt, since_ns, override_only=True)
             case ev.StoreTerm(owner=Side.LOCAL):
                 # The owner's volumes must have every acked write, even if this process dies right after storing it.
-                self._replica_jobs.submit(self._worker.flush_disks, partial(self._store_term, step))
+                self._flush_disks(partial(self._store_term, step), secondary_vm=step.secondary_vm)
             case ev.StoreTerm():
                 self._store_term(step, None)
             case ev.StoreClaim():
                 # Once the claim is stored, the guest may have to boot from these volumes.
-                self._replica_jobs.submit(self._worker.flush_disks, partial(self._store_claim, step))
+                self._flush_disks(partial(self._store_claim, step), secondary_vm=step.secondary_vm)
             case ev.StoreOverride(term):
                 records, run_dir = self._context.failover_log.records, self._context.run_dir
                 store = partial(claims.store_override, records, run_dir, self.uuid, term)
                 self._fencer_jobs.submit(store, self._on_override_stored)
-            case ev.StartGuest(epoch):
-                level = logging.DEBUG if self._reporter.retrying else logging.INFO
-                log.log(level, "%s: Starting the guest from epoch %d.", self.label, epoch)
-                start = partial(self._worker.start, self.machine.term, paused=self._context.promote_paused)
-                self._replica_jobs.submit(start, self.handle)
+            case ev.StartGuest():
+                self._start_guest(step)
             case ev.ResumeFailover():
                 self._replica_jobs.submit(
                     partial(self._worker.resume, paused=self._context.promote_paused), self.handle
@@ -541,6 +558,7 @@ class GuestDriver:
     def _start_session(self, session: int) -> None:
         peer, hello = self._connections.start_session(session)
         self._reporter.name, self._reporter.address = hello.info.name, peer.address
+        self._reporter.in_colo_mode = False
         if self._digests:
             self._digests.cancel()
             self._digests = None
@@ -586,6 +604,32 @@ class GuestDriver:
             return self._fencer.fence(attempt, term, epoch, since_ns, override_only=override_only, returned=returned)
 
         self._fencer_jobs.submit(fence, self._on_fence_done)
+
+    def _flush_disks(self, then: Callable[[Problem | None], None], *, secondary_vm: bool) -> None:
+        """Bring the volumes to the state of the copy to promote. `then` receives why that has failed, or None."""
+
+        def flushed(result: Problem | ev.SecondaryVmEnded | None) -> None:
+            if isinstance(result, ev.SecondaryVmEnded):
+                self.handle(result)
+                result = Problem("secondary-vm-lost", f"The secondary VM has ended: {problems.sentence(result.text)}")
+            then(result)
+
+        self._replica_jobs.submit(self._worker.flush_vm_disks if secondary_vm else self._worker.flush_disks, flushed)
+
+    def _start_guest(self, step: ev.StartGuest) -> None:
+        level = logging.DEBUG if self._reporter.retrying else logging.INFO
+        action = "Promoting the secondary VM, which has run" if step.secondary_vm else "Starting the guest"
+        log.log(level, "%s: %s from epoch %d.", self.label, action, step.epoch)
+        term, paused = self.machine.term, self._context.promote_paused
+
+        def finished(event: ev.GuestStarted | ev.StartFailed) -> None:
+            if isinstance(event, ev.StartFailed) and event.memory_lost:
+                self._receiver.reset()
+            self.handle(event)
+
+        self._replica_jobs.submit(
+            partial(self._worker.start, term, paused=paused, secondary_vm=step.secondary_vm), finished
+        )
 
     def _store_term(self, step: ev.StoreTerm, flush_problem: Problem | None) -> None:
         if flush_problem:
@@ -725,6 +769,7 @@ class GuestDriver:
             self._fencer_jobs.close(self._fencer.close)
         finally:
             self._replica_jobs.close(self._worker.close)
+            self._colo.close()
             self._disk_jobs.close()
             self._monitor.close()
         self._receiver.reset()

@@ -116,7 +116,9 @@ class OverwriteCheck:
             record, source, volumes
         )  # again under the record's lock: the guest may have booted here meanwhile
         replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
-        return replace(record.standing_by(address, source, replicas), name=info.name)
+        return replace(
+            record.standing_by(address, source, replicas), name=info.name, colo=hello.colo and not hello.managed
+        )
 
     def _record_volumes(self, info: DomainInfo) -> None:
         """List the volumes of a split brain in the record, so that `checkpointd discard` can name them."""

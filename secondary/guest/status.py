@@ -49,10 +49,12 @@ class GuestReporter:
         self.address = unfinished.address if unfinished else ""  # of the last primary
         self.since = time.time()  # s; of the current state
         self.acked_ns: int | None = None  # of the last epoch, by the driver's clock
+        self.in_colo_mode = False  # the last session's primary has requested a secondary VM
         self._machine = machine
         self._reported = machine.state  # the state that `since` refers to
         self._epoch = unfinished.epoch if unfinished else None
         self._promotion: Problem | None = None  # describes the failover while the guest runs here
+        self._promoted_copy: str | None = None  # as in ReplicaStatus
         self._failure: Problem | None = None  # of the failover step that is being retried
         self._failure_logged_at: float | None = None  # s, monotonic
         self._last = last  # until the first state change
@@ -84,6 +86,7 @@ class GuestReporter:
         machine, info = self._machine, hello.info if hello else None
         state = machine.state  # read once: another thread changes it
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
+        copy = "secondary-vm" if machine.promotes_vm else "checkpoint"
         idle_ns = detector.idle_for(now) if detector else 0
         reason = self.reason or (primary_stuck(idle_ns) if idle_ns else None)
         return ReplicaStatus(
@@ -104,6 +107,8 @@ class GuestReporter:
             ram_pages=info.ram_pages if info else None,
             last_heartbeat_age_ns=detector.message_age(now) if detector else None,
             stalls=detector.stalls if detector else 0,
+            copy_to_promote=None if over or machine.session.replica_epoch is None else copy,
+            promoted_copy=self._promoted_copy if state is SecondaryState.ACTIVE else None,
         )
 
     def report_change(self, before: SecondaryState, last_contact: float | None) -> StateChange:
@@ -122,6 +127,7 @@ class GuestReporter:
         self._promotion = None
         if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
             self._promotion = reason = self._describe_promotion(last_contact)
+            self._promoted_copy = "secondary-vm" if self._machine.session.vouched else "checkpoint"
             log.warning("%s: %s The guest is not protected now.%s", self.label, reason, runbook.advice(state))
         else:
             level = logging.DEBUG if repeated else logging.INFO
@@ -148,5 +154,13 @@ class GuestReporter:
             text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address}."
             return Problem("switched-over", f"{text} {self._machine.reason}")
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
+        if self._machine.session.vouched:
+            text += " The running secondary VM was promoted, so the output since that epoch remains valid."
+        elif self._machine.session.vm_lost:
+            text += (
+                " That checkpoint was promoted by force, because the secondary VM had ended. Later changes are lost."
+            )
+        elif self.in_colo_mode:
+            text += " That checkpoint was promoted, because no secondary VM had vouched for later output."
         contact = "" if last_contact is None else f" The primary's last message arrived at {utc(last_contact)}."
         return Problem("promoted", f"{text} {self._machine.reason}{contact}")

@@ -128,14 +128,18 @@ class ClusterMachine(SecondaryMachine):
     def _advance_failover(self, tick: ev.Tick) -> None:
         match self.state:
             case SecondaryState.STANDBY | SecondaryState.ENGINE_LOST if tick.unreachable_ns:
-                self._enter(SecondaryState.PEER_LOST, problems.OWNER_UNREACHABLE)
+                self._enter_peer_lost(problems.OWNER_UNREACHABLE)
             case SecondaryState.ENGINE_LOST if tick.now_ns - self._engine_lost_ns >= self._engine_restart_ns:
-                self._enter(SecondaryState.PEER_LOST, problems.ENGINE_NOT_RESTARTED)
+                self._enter_peer_lost(problems.ENGINE_NOT_RESTARTED)
             case SecondaryState.CLAIMING if self.failover.step is FailoverStep.NONE:
                 if tick.now_ns >= self.failover.retry_ns:
                     self._fence()
             case SecondaryState.SYNCING | SecondaryState.FAILED:
                 super()._advance_failover(replace(tick, neighbours_ns=None))
+
+    def _enter_peer_lost(self, reason: Problem) -> None:
+        lost = self.session.vm_lost
+        self._enter(SecondaryState.PEER_LOST, problems.checkpoint_outdated(lost) if lost else reason)
 
     def _on_engine_lost(self, event: ev.EngineLostReceived) -> None:
         if self.peer.engine is not EngineStatus.REPORTED_LOST and not self.peer.host_reported_lost:
@@ -152,12 +156,12 @@ class ClusterMachine(SecondaryMachine):
     # ------------------------------------------------------------ the claim
 
     def _on_claim_requested(self, *, forced: bool) -> None:
-        """Only an operator can claim a suspect replica."""
+        """Only an operator can claim a defective replica."""
         if forced and self.can_force:
             self._forced = True
             if self.state is SecondaryState.CLAIMED:
                 self._emit(ev.StoreOverride(self.term))
-        if self.state is SecondaryState.PEER_LOST and (forced or not self.suspect):
+        if self.state is SecondaryState.PEER_LOST and (forced or not self.defects):
             self._claim()
 
     def _accept_handover(self) -> None:
@@ -182,10 +186,18 @@ class ClusterMachine(SecondaryMachine):
         """The claim takes the place of the fence. Store it once every acked epoch is committed and audited."""
         if self.pending:
             self.failover.enter(FailoverStep.FENCE_PENDING)
+        elif (lost := self.session.vm_lost) and not self._forced:
+            self.reason = problems.checkpoint_outdated(lost)  # each tick checks again
         else:
             assert self.committed is not None, "a claim requires an acked epoch"
             self.failover.enter(FailoverStep.FENCING)
-            self._emit(ev.StoreClaim(self.term, self.committed, self.next_epoch))
+            self._emit(ev.StoreClaim(self.term, self.committed, self.next_epoch, self.promotes_vm))
+
+    def _on_vm_lost(self, problem: Problem) -> None:
+        self._forced = False  # an earlier override does not cover this
+        super()._on_vm_lost(problem)
+        if self.state is SecondaryState.PEER_LOST:
+            self.reason = problems.checkpoint_outdated(problem)
 
     def _is_storing_claim(self, term: int) -> bool:
         return term == self.term and self.failover.step is FailoverStep.FENCING
@@ -205,7 +217,7 @@ class ClusterMachine(SecondaryMachine):
         self.reason = problem
 
     def _promote(self) -> None:
-        self.failover.suspect_at_attempt = self.suspect  # after the swap, the replica is the only copy of the memory
+        self.failover.defects_at_attempt = self.defects  # after the swap, the replica is the only copy of the memory
         super()._promote()
 
     # ------------------------------------------------------------ operators and internal errors

@@ -226,6 +226,8 @@ class GuestStarted(SecondaryEvent):
 class StartFailed(SecondaryEvent):
     text: str
     now_ns: int
+    # The secondary VM has ended after its disk overlay was merged, and the replica is closed. No retry can succeed.
+    memory_lost: Problem | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +264,25 @@ class ExitRequested(SecondaryEvent):
 @dataclass(frozen=True, slots=True)
 class HelloDuringExit(SecondaryEvent):
     """A HELLO has arrived, and is left for the next process to answer."""
+
+
+# ---------------------------------------------------------------- events in COLO mode
+
+
+@dataclass(frozen=True, slots=True)
+class OutputMatched(SessionEvent):
+    """The secondary VM that runs from epoch `base` has produced the first `count` frames of `output_epoch`."""
+
+    base: int
+    output_epoch: int
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class SecondaryVmEnded(SecondaryEvent):
+    """The secondary VM can no longer be promoted, and its disk overlay has not been merged."""
+
+    text: str
 
 
 # ---------------------------------------------------------------- events in a cluster
@@ -335,6 +356,13 @@ class SendAck:
 
 
 @dataclass(frozen=True, slots=True)
+class SendVouch:
+    base: int
+    output_epoch: int
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
 class SendCommitted:
     epoch: int
     commit_ns: int
@@ -405,7 +433,7 @@ class RequireOverride:
 
     attempt: int
     ahead_ns: int = 0  # how long the guest has run after the replica's epoch, if that makes the replica stale
-    suspect: Problem | None = None  # why the replica may be corrupt; an earlier override does not cover this
+    defects: tuple[Problem, ...] = ()  # see MachineState.defects; an earlier override does not cover them
 
 
 @dataclass(frozen=True, slots=True)
@@ -416,6 +444,7 @@ class StoreTerm:
     owner: Side
     next_epoch: int
     handover: int | None = None  # the epoch of a HANDOVER. No fence has stored the failover record, so store it too
+    secondary_vm: bool = False  # merge the secondary VM's disk overlay before the sync
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,6 +454,7 @@ class StoreClaim:
     term: int
     epoch: int
     next_epoch: int
+    secondary_vm: bool = False  # as in StoreTerm
 
 
 @dataclass(frozen=True, slots=True)
@@ -437,6 +467,7 @@ class StoreOverride:
 @dataclass(frozen=True, slots=True)
 class StartGuest:
     epoch: int  # for the log
+    secondary_vm: bool = False  # promote the secondary VM whose base is `epoch`, instead of that checkpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,6 +505,7 @@ Reply = (
     SendHelloAck
     | SendRefused
     | SendAck
+    | SendVouch
     | SendCommitted
     | SendResyncRequest
     | SendInvalidated

@@ -36,6 +36,7 @@ CONSTRAINTS = {
     (SecondaryState.ENGINE_LOST, FailoverStep.NONE): REPLICA,
     (SecondaryState.ENGINE_LOST, FailoverStep.PROBING): REPLICA,  # the supervisor is unreachable too
     (SecondaryState.FENCING, FailoverStep.FENCING): AUDITED,
+    (SecondaryState.FENCING, FailoverStep.AWAITING_OVERRIDE): ONLY_COPY,  # the secondary VM has ended during the fence
     (SecondaryState.PEER_LOST, FailoverStep.NONE): REPLICA,
     (SecondaryState.CLAIMING, FailoverStep.FENCE_PENDING): CLAIM_PENDING,
     (SecondaryState.CLAIMING, FailoverStep.FENCING): ONLY_COPY,
@@ -50,6 +51,7 @@ CONSTRAINTS = {
     (SecondaryState.INVALIDATED, FailoverStep.FENCING): EMPTY,  # the guest has ended during the fence
     (SecondaryState.FAILED, FailoverStep.NONE): AUDITED,  # the fence has failed
     (SecondaryState.FAILED, FailoverStep.FENCE_PENDING): AUDITED,  # the retry waits for a later term to be stored
+    (SecondaryState.FAILED, FailoverStep.AWAITING_OVERRIDE): ONLY_COPY,
     (SecondaryState.FAILED, FailoverStep.FENCED): ONLY_COPY,  # the term could not be stored
     (SecondaryState.FAILED, FailoverStep.TERM_STORED): ONLY_COPY,  # the guest could not be started
     (SecondaryState.FAILED, FailoverStep.RESUMED): EMPTY,
@@ -69,6 +71,8 @@ def violation(machine: MachineState) -> Problem | None:
         return invariant_violated(f"epochs {machine.pending} wait for their commit in {state} ({step.name})")
     if machine.accepts_epochs and not allowed.accepting:
         return invariant_violated(f"epochs are accepted in {state} ({step.name})")
+    if (machine.session.vouched or machine.session.vm_lost) and (committed is None or machine.pending):
+        return invariant_violated(f"output depends on a secondary VM whose base is not the replica's epoch in {state}")
     if state is SecondaryState.ENGINE_LOST and not machine.peer.engine_lost:
         return invariant_violated(f"the engine is present in {state}")
     return None

@@ -81,7 +81,8 @@ class SecondaryMachine(MachineState):
     Invariants enforced here (see docs/design/invariants.md):
 
     1. *An ack is a promise.* SendAck is issued only for a complete, verified part with memory reserved for its commit.
-       No guest is started before every acked epoch is committed.
+       No guest is started before every acked epoch is committed. *So is a vouch* (COLO): from SendVouch until the next
+       ack, the secondary VM is promoted in place of its base. If it ends, promoting the base needs an override.
     2. *Complete epochs.* Only an epoch that this process has committed is promoted. (The restorer completes an
        interrupted failover only if the failover record proves that the Xen domain has the last acked epoch.)
     4. *One running guest.* Each failover step is issued only after the previous one has succeeded. During a fence, a
@@ -135,6 +136,12 @@ class SecondaryMachine(MachineState):
                 self._request_resync()
             case ev.PartComplete():
                 self._on_part_complete(event)
+            case ev.OutputMatched(_, base, output_epoch, count):
+                if self.may_vouch and base == self.committed and not self.pending:
+                    self.session.vouched = True
+                    self._emit(ev.SendVouch(base, output_epoch, count))
+            case ev.SecondaryVmEnded(text) if self.promotes_vm:
+                self._on_vm_lost(problems.secondary_vm_lost(self.committed, text))
             case ev.EpochAborted():
                 self.deferred = [each for each in self.deferred if not isinstance(each, ev.PartComplete)]
             case ev.CommitDone():
@@ -178,8 +185,11 @@ class SecondaryMachine(MachineState):
                 self._refuse_term(problems.term_not_stored(error))
             case ev.TermFailed(error, now_ns) if self.state is SecondaryState.PROMOTING:
                 self._fail(problems.promotion_failed("storing the new term", error), now_ns)
-            case ev.StartFailed(error, now_ns) if self.state is SecondaryState.PROMOTING:
-                self._fail(problems.promotion_failed("starting the guest", error), now_ns)
+            case ev.StartFailed(error, now_ns, memory_lost) if self.state is SecondaryState.PROMOTING:
+                if memory_lost:  # only the volumes remain, as after the death of this process
+                    self.session.clear_replica()
+                    self.failover.enter(FailoverStep.RESUMED)
+                self._fail(memory_lost or problems.promotion_failed("starting the guest", error), now_ns)
             case ev.GuestStarted(domid) if self.state is SecondaryState.PROMOTING:
                 self._on_guest_started(domid)
             case ev.GuestPolled() if self.state in PROMOTED:
@@ -289,7 +299,7 @@ class SecondaryMachine(MachineState):
         self.term = term
         self.session.first_epoch = 0
         if self.failed_over:
-            self.session.committed = None  # the replica became the guest
+            self.session.clear_replica()  # it became the guest
             self.failover.enter(FailoverStep.NONE)
             self._enter(SecondaryState.WAITING, problems.superseded(term))
         elif self.session.number is not None and self.state is not SecondaryState.INVALIDATED:
@@ -326,9 +336,14 @@ class SecondaryMachine(MachineState):
             self._emit(ev.SendAck(part.epoch, part.part, part.final))
             if part.final:
                 self.session.acked = part.epoch
+                self.session.supersede_vm()  # this epoch covers all output for which the VM has vouched
                 self.pending.append(part.epoch)
                 self.next_epoch = max(self.next_epoch, part.epoch + 1)
                 self._emit(ev.Commit(part.epoch))
+
+    def _on_vm_lost(self, problem: Problem) -> None:
+        self.session.vouched, self.session.vm_lost = False, problem
+        self._emit(ev.Alarm(problem))
 
     def _awaits_commit(self, epoch: int, *, failed: bool) -> bool:
         """Return whether the result of this commit still matters. `failed`: the commit or its audit failed."""
@@ -359,7 +374,7 @@ class SecondaryMachine(MachineState):
     def _on_out_of_space(self, error: str) -> None:
         if self.state is SecondaryState.STANDBY and self.accepts_epochs:
             self.pending.clear()
-            self.session.committed = None
+            self.session.clear_replica()
             self.session.disks_unflushed = False
             reason = problems.out_of_space(error)
             self._enter(SecondaryState.SYNCING, reason)
@@ -386,7 +401,7 @@ class SecondaryMachine(MachineState):
         self._suspend_epochs()
         self.pending.clear()
         self.session.abandoned.clear()
-        self.session.committed = None
+        self.session.clear_replica()
         self.session.disks_unflushed = ended is not None
         self.deferred = []
         self._enter(SecondaryState.INVALIDATED, reason)
@@ -655,11 +670,12 @@ class SecondaryMachine(MachineState):
             self._reject_replica(self.suspect)
         else:
             self.session.handover = event.epoch
+            self.session.supersede_vm()  # the old guest has not run since that checkpoint
             self._accept_handover()
 
     def _accept_handover(self) -> None:
         if not (self.pending or self.storing_term):
-            self.failover.suspect_at_attempt = None
+            self.failover.defects_at_attempt = ()
             self._start_promotion(problems.HANDED_OVER)
 
     def _relinquish(self, event: ev.HandoverReceived) -> None:
@@ -695,18 +711,14 @@ class SecondaryMachine(MachineState):
             self._start_fence(FailoverStep.FENCING)
 
     def _start_fence(self, step: FailoverStep) -> None:
-        """Fence the primary. For a stale or suspect replica, stop nothing and require an operator's override."""
+        """Fence the primary. For a stale or defective replica, stop nothing and require an operator's override."""
         failover, ahead_ns, epoch = self.failover, self.peer.ahead_ns, self.session.replica_epoch
         failover.enter(step)
-        failover.suspect_at_attempt = self.suspect
+        failover.defects_at_attempt = self.defects
         self._enter(SecondaryState.FENCING, self.reason)
-        if self.suspect or ahead_ns:
-            failover.override_reason = (
-                problems.replica_suspect(epoch, self.suspect)
-                if self.suspect
-                else problems.replica_stale(epoch, ahead_ns)
-            )
-            self._emit(ev.RequireOverride(failover.attempt, ahead_ns, self.suspect))
+        if self.defects or ahead_ns:
+            failover.override_reason = problems.override_required(epoch, self.suspect, self.session.vm_lost, ahead_ns)
+            self._emit(ev.RequireOverride(failover.attempt, ahead_ns, self.defects))
         else:
             failover.override_reason = None
             failover.unproven_fence_epoch = self.committed
@@ -767,20 +779,19 @@ class SecondaryMachine(MachineState):
     def _promote(self) -> None:
         """Run or retry the next step after the fence: store the new term, then start the guest."""
         step = self.failover.step
-        newly_suspect = step is not FailoverStep.RESUMED and self.suspect != self.failover.suspect_at_attempt
-        if step is FailoverStep.AWAITING_OVERRIDE or newly_suspect:
+        new_defect = step is not FailoverStep.RESUMED and self.defects != self.failover.defects_at_attempt
+        if step is FailoverStep.AWAITING_OVERRIDE or new_defect:
             self._start_fence(FailoverStep.AWAITING_OVERRIDE)
             return
         self._enter(SecondaryState.PROMOTING, self.reason)
         if step is FailoverStep.FENCED:
-            self._emit(
-                ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch, self.committed if self.handover else None)
-            )
+            handover = self.committed if self.handover else None
+            self._emit(ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch, handover, self.promotes_vm))
         elif step is FailoverStep.RESUMED:
             self._emit(ev.ResumeFailover())
         else:
             assert self.committed is not None, "fencing requires a committed epoch"
-            self._emit(ev.StartGuest(self.committed))
+            self._emit(ev.StartGuest(self.committed, self.promotes_vm))
 
     def _on_failover_term_stored(self, term: int) -> None:
         if self.state is SecondaryState.PROMOTING and self.failover.step is FailoverStep.FENCED:

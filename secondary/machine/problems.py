@@ -184,6 +184,41 @@ def replica_suspect(epoch: int | None, cause: Problem) -> Problem:
     return Problem("replica-suspect", text, _FORCE_IF_LOST)
 
 
+def secondary_vm_lost(epoch: int | None, cause: str) -> Problem:
+    return Problem(
+        "secondary-vm-lost",
+        f"The secondary VM has ended after it had vouched for output: {sentence(cause)} Clients may have received "
+        f"output that epoch {epoch} does not include, so automatic failover is disabled until the next checkpoint.",
+    )
+
+
+def checkpoint_outdated(lost: Problem) -> Problem:
+    """Return why a failover waits for an operator, after secondary_vm_lost()."""
+    return Problem(
+        lost.code,
+        lost.message,
+        "Only the primary's host has the guest's later changes: if possible, continue the guest there. Otherwise make "
+        f"sure that it is powered off, then run {_FORCE}, which discards those changes.",
+    )
+
+
+def vm_lost_in_promotion(cause: str) -> Problem:
+    return Problem(
+        "failover-epoch-lost",
+        f"The secondary VM has ended during its promotion: {sentence(cause)} The guest's memory is lost. Its disks on "
+        "this host have all confirmed writes.",
+        "Boot the guest on this host; the secondary detects it within 10 s. See `checkpointd runbook "
+        "failover-epoch-lost`.",
+    )
+
+
+def override_required(epoch: int | None, suspect: Problem | None, vm_lost: Problem | None, ahead_ns: int) -> Problem:
+    """Return the most serious reason why a failover waits for an operator."""
+    if suspect:
+        return replica_suspect(epoch, suspect)
+    return checkpoint_outdated(vm_lost) if vm_lost else replica_stale(epoch, ahead_ns)
+
+
 def promotion_failed(action: str, error: str) -> Problem:
     return Problem(
         "promotion-failed",

@@ -54,7 +54,7 @@ class FailoverStep(Enum):
     PROBING = auto()  # a ProbePeer is in progress
     FENCE_PENDING = auto()  # fence once every acked epoch is committed and no later term is being stored
     FENCING = auto()  # a FencePeer, RequireOverride or StoreClaim is in progress, even if the guest has ended since
-    AWAITING_OVERRIDE = auto()  # the old guest is stopped, but the replica is suspect and needs `failover --force`
+    AWAITING_OVERRIDE = auto()  # the old guest is stopped, but the replica has a defect and needs `failover --force`
     FENCED = auto()  # the old guest is stopped; the new term is not stored yet
     TERM_STORED = auto()  # the new term is on stable storage; the guest is being started
     RESUMED = auto()  # an earlier process stored the term; its failover is being completed
@@ -94,11 +94,22 @@ class SessionState:
     delayed_replies: dict[type[Instruction], Instruction] | None = None
     # The guest has shut down cleanly, and its last writes may not be on the volumes yet. INVALIDATED waits for them.
     disks_unflushed: bool = False
+    # COLO. Both apply to the secondary VM whose base is `committed`, and end with the next ack or with the replica.
+    vouched: bool = False  # output that only this VM has produced may have been released
+    vm_lost: Problem | None = None  # in place of `vouched`, once the VM has ended
 
     @property
     def replica_epoch(self) -> int | None:
         """The epoch that a failover would start. An acked epoch counts, because it is always committed first."""
         return self.pending[-1] if self.pending else self.committed
+
+    def supersede_vm(self) -> None:
+        """Record that no released output depends on the secondary VM any more."""
+        self.vouched, self.vm_lost = False, None
+
+    def clear_replica(self) -> None:
+        self.committed = None
+        self.supersede_vm()
 
 
 @dataclass(slots=True)
@@ -109,8 +120,8 @@ class FailoverProgress:
     relinquish_tried: bool = False  # for this promotion. After a failure, only its start is retried
     fence_withheld: bool = False  # the engine restart has timed out, but the host is spared for its other guests
     override_reason: Problem | None = None  # why the current attempt needs `failover --force`
-    # The machine's `suspect` when the last attempt started. An operator's override covers only this problem.
-    suspect_at_attempt: Problem | None = None
+    # The machine's `defects` when the last attempt started. An operator's override covers only these.
+    defects_at_attempt: tuple[Problem, ...] = ()
     last_failure: Problem | None = None  # suppresses repeated alarms; cleared by the next commit
     # The committed epoch at the last fence of this session that may have stopped the old guest, without proof. None:
     # there was no such fence, or the guest is known to have survived it.
@@ -185,6 +196,31 @@ class MachineState:
     def handover(self) -> bool:
         """Whether the primary has handed the guest over at the replica's epoch."""
         return self.session.handover is not None and self.session.handover == self.session.replica_epoch
+
+    @property
+    def defects(self) -> tuple[Problem, ...]:
+        """Why the replica may be corrupt or older than released output, so that only an operator may promote it."""
+        return tuple(each for each in (self.suspect, self.session.vm_lost) if each)
+
+    @property
+    def may_vouch(self) -> bool:
+        """Whether a secondary VM may vouch. A vouch is a promise like an ack, so it stops wherever acks do, and as soon
+        as a failover is considered.
+        """
+        healthy = self.state is SecondaryState.STANDBY and self.accepts_epochs and not self.defects
+        return healthy and not (self.muted or self.storing_term or self.handover)
+
+    @property
+    def promotes_vm(self) -> bool:
+        """Whether the copy to promote is the secondary VM. Otherwise it is the last checkpoint."""
+        return self.session.vouched and self.state not in PROMOTED
+
+    @property
+    def is_promoting_vm(self) -> bool:
+        """Whether the secondary VM's disk overlay may have been merged. From then on only the steps of the failover
+        report the VM's end, because only they can tell whether the volumes still belong to the checkpoint.
+        """
+        return self.promotes_vm and (self.failover.is_fenced or self.muted)
 
     @property
     def failed_over(self) -> bool:

@@ -26,6 +26,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from checkpointd.secondary.receive.budget import Budget
@@ -125,8 +126,11 @@ class Replica(Image):
                 ) from error
         self._overlay.take(part)
 
-    def commit(self, part: Part, key: PageDigester) -> tuple[int, tuple[int, ...]]:
-        """Apply the overlay and the admitted final part to the image.
+    def commit(
+        self, part: Part, key: PageDigester, commit_disks: Callable[[], None] = lambda: None
+    ) -> tuple[int, tuple[int, ...]]:
+        """Apply the overlay and the admitted final part to the image. `commit_disks` is called under the same `lock`,
+        so that a secondary VM never starts from memory and disks of different epochs.
 
         Returns the number of pages audited and the pfns that differ. Raises StateError, and changes nothing, if a part
         of another epoch was admitted since.
@@ -146,6 +150,7 @@ class Replica(Image):
             self.epoch = part.epoch
             self._mark_changed(part)
             self.state = ReplicaState.COMPLETE
+            commit_disks()
         self.discard_overlay()
         return audit(part[AUDIT], self.address, self.populated, key)
 

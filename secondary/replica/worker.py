@@ -1,8 +1,8 @@
 """The jobs of one guest's replica thread, the only thread that may access the replica.
 
 ReplicaWorker owns the memory replica, the restorer that starts a guest from it, and the session's digest key. It
-advances the guest's disks (secondary/disk/) in step with the memory. Other threads may call only the methods under
-"thread-safe".
+advances the guest's disks (secondary/disk/) in step with the memory. It closes a secondary VM before the replica or
+the disks, on which that depends. Other threads may call only the methods under "thread-safe".
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import shutil
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -17,14 +18,17 @@ from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import FailoverPhase, Side
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.native import DIGEST_SIZE, DigestKey
+from checkpointd.secondary.colo.instance import VmEndedError, VmInstance
 from checkpointd.secondary.machine.events import (
     CommitDone,
     CommitFailed,
     DisksUnusable,
     GuestStarted,
     RelinquishDone,
+    SecondaryVmEnded,
     StartFailed,
 )
+from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.secondary.receive.content import PROGRESS, UNCHANGED, WRITES
 from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
@@ -91,6 +95,8 @@ class ReplicaWorker:
         self._key: DigestKey | None = None  # the session's
         self._committed: GuestDescription | None = None  # of the replica's epoch
         self._replica: Replica | None = None  # created for the first part
+        self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
+        self._vm_lost: Problem | None = None  # it has ended after the term of its promotion was stored
         self.nbytes = 0  # size of the image at the last commit; readable from any thread
 
     # ------------------------------------------------------------ thread-safe
@@ -142,7 +148,7 @@ class ReplicaWorker:
         """Start a session with the primary at `address`, and open the disks. The session's key applies immediately, its
         description from its first commit.
         """
-        self._session = hello.session
+        self._session, self._vm_lost = hello.session, None
         self._described = GuestDescription(hello.info, hello.static_records)
         if self._committed not in (None, self._described):
             self._restorer.discard()  # now, because this is slow and must not delay the first commit
@@ -196,8 +202,7 @@ class ReplicaWorker:
             if replica is None or key is None:
                 return CommitFailed(part.epoch, "the replica is gone")
             failpoints.point("secondary.before-commit")
-            audited, mismatches = replica.commit(part, key)
-            self.disks.commit(part.epoch)
+            audited, mismatches = replica.commit(part, key, lambda: self.disks.commit(part.epoch))
             if not mismatches:
                 self._describe(self._described)
                 self._restorer.committed(replica)
@@ -227,6 +232,26 @@ class ReplicaWorker:
                 str(error).rstrip("."),
             )
 
+    def open_vm(self) -> VmInstance:
+        """Create a secondary VM in place of the warm domain. Its first rollback builds it. The previous VM must be
+        closed. Raises CheckpointdError and OSError.
+        """
+        if self._replica is None or self._committed is None:
+            raise StateError("the replica is gone")
+        with ExitStack() as undo:
+            overlay = self.disks.overlay()
+            if overlay is not None:
+                undo.callback(overlay.close)
+            vm = self._restorer.secondary_vm(self._committed.info, overlay)
+            undo.pop_all()
+        self._vm = VmInstance(self._uuid, vm, overlay, self._replica)
+        return self._vm
+
+    def _close_vm(self) -> None:
+        if self._vm is not None:
+            self._vm.close()
+            self._vm = None
+
     def digests(self, first: int, count: int) -> bytes:
         """See Image.digests()."""
         assert self._key is not None, "a session has started"
@@ -242,6 +267,7 @@ class ReplicaWorker:
 
     def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
         """Drop the replica. For the arguments, see events.DropReplica."""
+        self._close_vm()
         if keep_pages:
             if self._replica is not None:
                 self._restorer.discard()
@@ -268,26 +294,44 @@ class ReplicaWorker:
         self._overwrite_check.end(final=final)
         return None
 
-    def flush_disks(self) -> Problem | None:
-        """Sync every committed write to the volumes, before a failover stores its term."""
+    def flush_disks(self, *, merged: bool = False) -> Problem | None:
+        """Sync every committed write to the volumes, before a failover stores its term. `merged`: they include those of
+        the secondary VM.
+        """
         try:
-            self.disks.sync_for_failover(self._replica.epoch if self._replica else None)
+            self.disks.sync_for_failover(self._replica.epoch if self._replica else None, merged=merged)
         except StateError as error:
             return Problem("disk-flush-failed", str(error))
         return None
 
-    def start(self, term: int, *, paused: bool) -> GuestStarted | StartFailed:
-        """Start the guest from the replica, in the failover's `term`."""
+    def flush_vm_disks(self) -> Problem | SecondaryVmEnded | None:
+        """Like flush_disks(), but first stop the secondary VM and merge its disk overlay. Unless the result is
+        SecondaryVmEnded, the volumes may no longer belong to the checkpoint.
+        """
+        if self._vm is None:
+            return SecondaryVmEnded("it has been destroyed")
+        try:
+            self._vm.merge(self.disks.merge)
+        except VmEndedError as error:
+            return SecondaryVmEnded(str(error))
+        except CheckpointdError as error:
+            return Problem("disk-flush-failed", f"Cannot write the secondary VM's changes to the volumes. {error}")
+        return self.flush_disks(merged=True)
+
+    def start(self, term: int, *, paused: bool, secondary_vm: bool = False) -> GuestStarted | StartFailed:
+        """Start the guest in the failover's `term`: from the replica, or by promoting the `secondary_vm`."""
         try:
             if self._replica is None or self._committed is None:
                 return StartFailed("the replica is gone", self._clock())
-            disks = self.disks.sync_for_failover(self._replica.epoch)
-            self._write_manifest(disks)  # before the export, which may take minutes
-            self._export()
-            self.disks.hand_over()
-            failpoints.point("secondary.before-start")
-            started = self._restorer.start(self._committed.info.in_term(term), self._replica, paused=paused)
-            failpoints.point("secondary.after-start")
+            info = self._committed.info.in_term(term)
+            if secondary_vm:
+                started = self._promote_vm(info, paused=paused)
+            else:
+                started = self._start_checkpoint(info, self._replica, paused=paused)
+        except VmEndedError as error:
+            self._vm_lost = vm_lost_in_promotion(str(error))
+            self._close_replica(remove=True)  # its epoch is older than the volumes
+            return StartFailed(str(self._vm_lost), self._clock(), memory_lost=self._vm_lost)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:
@@ -301,6 +345,27 @@ class ReplicaWorker:
         self._close_replica(remove=True)  # the guest has a separate reference to the memory
         return GuestStarted(started.domid)
 
+    def _start_checkpoint(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+        self._close_vm()
+        disks = self.disks.sync_for_failover(replica.epoch)
+        self._write_manifest(disks)  # before the export, which may take minutes
+        self._export()
+        self.disks.hand_over()
+        failpoints.point("secondary.before-start")
+        started = self._restorer.start(info, replica, paused=paused)
+        failpoints.point("secondary.after-start")
+        return started
+
+    def _promote_vm(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+        """Write no manifest: a later process would start the image, which is older than released output."""
+        assert self._vm is not None, "the copy to promote is closed only with the replica"
+        self.disks.hand_over()
+        failpoints.point("secondary.before-start")
+        started = self._vm.promote(info, paused=paused)
+        failpoints.point("secondary.after-start")
+        self._export()  # the VM has its own memory, so it need not wait for this
+        return started
+
     def resume(self, *, paused: bool) -> GuestStarted | StartFailed:
         """Complete an interrupted failover, if the last acked epoch is certain to be intact."""
         try:
@@ -311,6 +376,8 @@ class ReplicaWorker:
             try:
                 domid = self._restorer.resume(record)
             except NoCompleteCheckpointError as error:
+                if self._vm_lost:
+                    return StartFailed(str(self._vm_lost), self._clock(), memory_lost=self._vm_lost)
                 if record.phase is FailoverPhase.FINISHED or not self._load_image(record):
                     raise
                 log.error(
@@ -400,6 +467,7 @@ class ReplicaWorker:
 
     def close(self) -> None:
         """Close the replica and the disks at the exit of the process."""
+        self._close_vm()
         if self._replica is not None:
             self._export()
         self._restorer.discard()
@@ -435,6 +503,7 @@ class ReplicaWorker:
 
     def _close_replica(self, *, remove: bool) -> None:
         """Close the replica. `remove`: also delete its image file."""
+        self._close_vm()
         if self._replica is not None:
             self._replica.close(remove=remove)
             self._replica = None

@@ -13,10 +13,10 @@ from checkpointd.bench import runner
 from checkpointd.util.errors import CheckpointdError
 from tests.bench import plots
 
-CLUSTER_NAMES = ("cluster_outages", "many_hosts", "agents")
+CLUSTER_NAMES = ("cluster_outages", "agents")
 NAMES = (
     *("pause", "idle_epoch", "protected_pause", "device_model", "full_sync", "compression", "send", "commit"),
-    *("latency", "slowdown", "many_guests", "failover", "nbd_server", "network"),
+    *("latency", "colo", "slowdown", "many_guests", "failover", "nbd_server", "network"),
     *CLUSTER_NAMES,
 )
 SCENARIOS = {name: import_module(f"tests.bench.{name}") for name in NAMES}

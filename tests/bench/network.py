@@ -189,7 +189,7 @@ def _held(net: Network, pace: IntervalPolicy | None) -> Iterator[None]:
         yield
         return
     with tempfile.TemporaryDirectory() as directory, net.dom0.entered():
-        output = NetworkOutput(["vif1.0"], Path(directory) / "note", LIMIT, uuid="bench", domid=1, name="bench")
+        output = NetworkOutput({"vif1.0": 0}, Path(directory) / "note", LIMIT, uuid="bench", domid=1, name="bench")
         try:
             output.plug()
             epochs = _Epochs(output, pace)

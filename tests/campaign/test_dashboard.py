@@ -28,7 +28,8 @@ EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "Che
 # Panels that are empty on a healthy system, and after the loss of the primaries.
 NOT_PROTECTED = "Unprotected for"
 OF_A_CLUSTER = {panel["title"] for panel in DASHBOARD["panels"] if "checkpointd_cluster_" in json.dumps(panel)}
-EMPTY_WHEN_HEALTHY = {NOT_PROTECTED, "Output blocked", "Failover duration", *OF_A_CLUSTER}
+OF_COLO = {panel["title"] for panel in DASHBOARD["panels"] if panel["title"].startswith("COLO")}
+EMPTY_WHEN_HEALTHY = {NOT_PROTECTED, "Output blocked", "Failover duration", *OF_A_CLUSTER, *OF_COLO}
 EMPTY_AFTER_FAILOVER = {
     "Protected for",
     "Oldest buffered packet",
@@ -39,7 +40,7 @@ EMPTY_AFTER_FAILOVER = {
 }
 SCREENSHOT = ROOT / "docs/guide/dashboard.png"
 SCREENSHOT_AT = 240  # s after the failover
-SIZE = "1280,1560"  # px; exactly fits all panels
+SIZE = "1280,1560"  # px; exactly fits all panels above those of COLO
 
 
 @dataclass(frozen=True)

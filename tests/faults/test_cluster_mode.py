@@ -97,9 +97,9 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(short_tmp_path: Path) -> Iterator[Cluster]:
     """Alpha owns the guest, which is not running yet."""
-    directory, address = tmp_path_factory.mktemp("c"), f"127.0.0.1:{Rig.udp_port()}"
+    directory, address = short_tmp_path, f"127.0.0.1:{Rig.udp_port()}"
     with Member(directory / "a", address) as alpha, Member(directory / "b", address) as beta:
         for member in (alpha, beta):
             member.keys.set_cluster_keys({each.id: each.key for each in (alpha, beta)})

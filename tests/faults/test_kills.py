@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.support.chaos.kill_plans import (
@@ -67,8 +69,8 @@ PLANS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS, ids=str)
-def test_kill_at_failpoint_violates_no_guarantee(plan: Plan, tmp_path_factory: pytest.TempPathFactory) -> None:
-    report = run_plan(plan, tmp_path_factory.mktemp("k"))
+def test_kill_at_failpoint_violates_no_guarantee(plan: Plan, short_tmp_path: Path) -> None:
+    report = run_plan(plan, short_tmp_path)
     assert not report.violations, "\n".join(report.violations)
     assert report.replies > 0
 
@@ -84,10 +86,8 @@ def test_history_oracle_detects_unexplained_replies() -> None:
     assert unexplained_replies([Reply(b"a 2", 3)], surviving_history([first])) == []
 
 
-def test_steady_plan_whose_failpoint_is_hit_in_the_full_sync_uses_a_later_hit(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> None:
-    report = run_plan(Plan(1, Phase.STEADY, STALL, "hv.p2m_changes", 1), tmp_path_factory.mktemp("k"))
+def test_steady_plan_whose_failpoint_is_hit_in_the_full_sync_uses_a_later_hit(short_tmp_path: Path) -> None:
+    report = run_plan(Plan(1, Phase.STEADY, STALL, "hv.p2m_changes", 1), short_tmp_path)
     assert report.violations == []
     assert report.plan.hit > 1
     assert report.failed_over

@@ -30,9 +30,9 @@ from checkpointd.net.buffer import NetworkOutput, unplug_orphaned
 path = Path(sys.argv[1])
 for step in sys.argv[2:]:
     if step == "engine":
-        output = NetworkOutput(["vif1.0"], path, {LIMIT}, uuid="8a5e", domid=1, name="web")
+        output = NetworkOutput({{"vif1.0": 0}}, path, {LIMIT}, uuid="8a5e", domid=1, name="web")
     elif step == "follow":
-        output.sync_interfaces(["vif1.0", "vif1.1"])
+        output.sync_interfaces({{"vif1.0": 0, "vif1.1": 1}})
     elif step == "open-left":
         unplug_orphaned(path)
     else:
@@ -82,7 +82,7 @@ def client(net: Network) -> Iterator[socket.socket]:
 
 
 def engine(path: Path) -> NetworkOutput:
-    return NetworkOutput(["vif1.0"], path, LIMIT, uuid="8a5e", domid=1, name="web")
+    return NetworkOutput({"vif1.0": 0}, path, LIMIT, uuid="8a5e", domid=1, name="web")
 
 
 def leave_behind(path: Path, what: str) -> None:

@@ -26,8 +26,8 @@ Hosts = tuple[Host, Host]
 
 
 @pytest.fixture
-def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    directory = tmp_path_factory.mktemp("o")
+def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
+    directory = short_tmp_path
     keys, address = directory / "keys", f"127.0.0.1:{Rig.udp_port()}"
     keys.mkdir(mode=0o700)
     with (
@@ -163,12 +163,12 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize("disk", ["2MiB", "0B"], ids=["disk", "diskless"])
-def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_path: Path) -> None:
     """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
     alpha, beta = hosts
     guest, primary, secondary = protected(alpha, beta, timeout="1s", disk=disk)
     keys, address = (alpha.directory / "state/keys").resolve(), f"127.0.0.1:{Rig.udp_port()}"
-    with Host(tmp_path_factory.mktemp("o") / "c", "primary", keys, address) as gamma:
+    with Host(short_tmp_path / "c", "primary", keys, address) as gamma:
         if disk != "0B":
             gamma.volume.parent.mkdir(parents=True)
             shutil.copyfile(alpha.volume, gamma.volume)

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from checkpointd.block.write_set import WriteSet
 from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.replay import _newest, disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
-from checkpointd.secondary.disk.merge_writes import WriteSet
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.assembler import PartBuffer
 from checkpointd.wire.frames import BytesLike, Header, Kind

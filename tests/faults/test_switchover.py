@@ -35,8 +35,10 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
                 client.set(f"unprotected{turn}", "value")
                 client.save(f"unprotected{turn}")
             meter.write_text("")
-            primary = source.protect(target)
+            mode = ("--mode", "colo") if turn == 2 else ()  # the third primary inherits it
+            primary = source.protect(target, *mode)
             primary.state("protected")
+            assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)
             lines = map(str.split, meter.read_text().splitlines())
             read.append(sum(int(nbytes) for what, nbytes in lines if what == "read"))
             assert client.incr("n").value == str(turn)  # only in memory

@@ -4,3 +4,4 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]  # of the checkout
 DATA = Path(__file__).with_name("data")
+DISK_JOURNAL = 16 << 20  # bytes, for secondaries under test: the default preallocates 512 MiB for each guest

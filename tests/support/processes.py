@@ -95,18 +95,6 @@ def state_of(pid: int) -> str:
     return stat.rpartition(")")[2].split()[0]
 
 
-def with_environment(assignment: str) -> list[int]:
-    """Return the running processes, except this one, whose environment contains `assignment` (NAME=VALUE)."""
-    found = []
-    for path in Path("/proc").glob("[0-9]*/environ"):
-        pid = int(path.parent.name)
-        with suppress(OSError):  # it has exited, or belongs to another user
-            assignments = path.read_bytes().split(b"\0")
-            if assignment.encode() in assignments and pid != os.getpid() and state_of(pid) != "Z":
-                found.append(pid)
-    return found
-
-
 def command_line(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")

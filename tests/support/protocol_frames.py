@@ -11,11 +11,12 @@ from pathlib import Path
 
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
+from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire import versions
-from checkpointd.wire.frames import AUDIT_ENTRY, UNCHANGED_ENTRY, Header, Kind, PartEnd, pack_message, seal
+from checkpointd.wire.frames import AUDIT_ENTRY, UNCHANGED_ENTRY, Header, Kind, PartEnd, Vouch, pack_message, seal
 from checkpointd.wire.resync_state import ResumePoint, Span
 
 RECORDINGS = Path(__file__).parent / "data" / "protocol"
@@ -38,6 +39,7 @@ _INFO = DomainInfo(
 )
 _PROBLEM = Problem("stale", "The peer has newer disks.", "Start the guest on the peer.")
 _POINT = ResumePoint(7, (Span(3, 9), Span(4, 0)))
+_RECORD = MirrorRecord(RecordKind.OUTPUT, 0, 9, 4, b"frame").encode()
 _DISKS = m.SyncedDisks(_ID, 0, {0: Baseline((SyncPoints(_ID, 3, 9),), b"\0\1\0\0")}, _POINT)
 
 CONTROL: list[m.Message] = [
@@ -50,6 +52,7 @@ CONTROL: list[m.Message] = [
     m.RegionsRequest(1, 0, 2, 2),
     m.SwitchoverRequest(),
     m.Handover(12, _UUID),
+    m.ColoRequest(2),
     m.CheckRequest(_UUID, "web", "0b9f3a2e-boot", "{}", "domain", "{}", {"xvda": 4096}, ("0011223344556677",)),
     m.StartRequest(_UUID, ("0011223344556677",), "domain", discarded=True),
     m.HelloAck(SESSION, TERM, 10, 9, True, 1 << 30, _HOST, _DISKS),
@@ -65,6 +68,7 @@ CONTROL: list[m.Message] = [
     m.RegionsReply(1, 10, m.IN_MEMORY + m.UNREADABLE),
     m.SwitchoverReply(_PROBLEM),
     m.HandoverReply(m.HandoverOutcome.DECLINED, _PROBLEM),
+    m.ColoReport(2, m.SecondaryVmState.DIVERGED, 12, 1000, "payload", _PROBLEM, lost=True),
     m.CheckReply(
         *("1.0", "xen", "4.17", 1 << 30, 1 << 34, "disk", 1 << 40, 1 << 29, "0183fbff", "0000000d"),
         fence=m.FenceStatus.READY,
@@ -106,11 +110,14 @@ def frames(version: int) -> dict[str, list[str]]:
         for message in CONTROL
         if versions.has_kind(name := m._KINDS[type(message)].name, version)
     }
+    bulk = [(seal(header, payload, key), payload) for header, payload in bulk]
+    bulk += [
+        (Header(Kind.MIRROR, SESSION, TERM, sequence=3, flags=1, length=len(_RECORD)), _RECORD),
+        Vouch(12, 9, 4).frame(SESSION, TERM),
+    ]
     for header, payload in bulk:
         if versions.has_kind(header.kind.name, version):
-            found[header.kind.name] = [
-                part.hex() for part in pack_message(seal(header, payload, key), payload, version)
-            ]
+            found[header.kind.name] = [part.hex() for part in pack_message(header, payload, version)]
     return found
 
 

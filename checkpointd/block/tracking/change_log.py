@@ -196,12 +196,13 @@ class ChangeLog:
         """Replace the bitmap that reopen() returned by a superset."""
         self._update(None, lambda record: replace(record, dirty=dirty))
 
-    def reset(self, volume: Path, size: int, point: SyncPoints, offsets: Iterable[int]) -> None:
+    def reset(self, volume: Path, size: int, point: SyncPoints, offsets: Iterable[int], differs: bytes = b"") -> None:
         """Record that a volume equals a sync point of a disk of `size` bytes, before it is handed over to the guest.
-        `offsets`: bytes; where it was written last.
+        `offsets`: bytes; where it was written last. `differs`: a bitmap of exceptions; it may be shorter than the disk.
         """
         with self._locked():
-            dirty, samples = _clean(size), tuple(_sample(volume, offsets))
+            clean, samples = _clean(size), tuple(_sample(volume, offsets))
+            dirty = differs[: len(clean)] + clean[len(differs) :]
             self._store(replace(_new(volume), closed=True, points=(point,), dirty=dirty, samples=samples))
 
     def remove(self) -> None:

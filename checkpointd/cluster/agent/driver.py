@@ -268,9 +268,9 @@ class Agent(Closing):
         """Add the reconciler's problems to this host's report. If it has changed, wake the hosts that it concerns."""
         guests = dict(observed.guests)
         for uuid, guest in observed.guests.items():
-            # Before the first read, `quorum` is False without any fault.
-            problem = guest.problem or (self._reconciler.problem(uuid) if self._read_began else None)
+            problem = guest.problem
             if self._read_began:  # before the first read, "no quorum" would be a false alarm
+                problem = problem or self._reconciler.problem(uuid)
                 self._events.problem(self._cache.state, uuid, problem)
             if problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem)

@@ -12,6 +12,7 @@ from checkpointd.cluster.schema import GuestSpec, Host
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
 from checkpointd.util import codec
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError, StateError
 
 if TYPE_CHECKING:
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from checkpointd.cluster.local.local_host import LocalHost
     from checkpointd.cluster.schema import ClusterState
     from checkpointd.daemon.config import AgentOptions
-    from checkpointd.util.domain_info import DomainInfo
     from checkpointd.util.problem import Problem
 
 STATUS_TIMEOUT: Final = 1.0  # s for the daemons; less than `checkpointd status` waits for the agent
@@ -39,6 +39,7 @@ class Requests:
             "cached_state": self._state,
             "prepare_standby": self.prepare_standby,
             "describe_guest": self.describe_guest,
+            "check_colo": self.check_colo,
             "pair_state": self.pair_state,
             "purge_volumes": self.purge_volumes,
         }
@@ -66,6 +67,9 @@ class Requests:
 
     def describe_guest(self, name: object) -> DomainInfo:
         return self._local.describe_guest(codec.decode(str, name))
+
+    def check_colo(self, info: object) -> Problem | None:
+        return self._local.hypervisor.check_colo(codec.decode(DomainInfo, info, lenient=True))
 
     def pair_state(self, uuid: object) -> PairState:
         return pair_state(self._local.records.load(codec.decode(str, uuid)))

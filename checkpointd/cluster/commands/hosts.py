@@ -225,7 +225,7 @@ def leave(cluster: ClusterStore, run_dir: Path, stop_agent: Callable[[], object]
         if record.cluster
     ]
 
-    def check(state: ClusterState) -> HostId:
+    def check(state: ClusterState) -> None:
         _require_no_role(state, membership.host, membership.name, is_up=lambda: True)
         for _, record, stored in managed:
             if stored.is_owner or stored.has_claim:
@@ -233,9 +233,8 @@ def leave(cluster: ClusterStore, run_dir: Path, stop_agent: Callable[[], object]
                     f"By its own record, this host may still own {record.display_name}. Nothing was changed. Start "
                     "checkpointd.service, wait until `checkpointd status` shows no problem, and retry."
                 )
-        return membership.host
 
-    _delete(cluster, check)
+    _delete(cluster, membership.host, check)
     stop_agent()
     for records, record, _ in managed:
         permits.unmanage(records, run_dir, record.uuid)
@@ -253,20 +252,16 @@ def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> N
         names = _listed([each.name for each in hosts])
         raise UsageError(f"The cluster has no host {name}. Nothing was changed. Its hosts are {names}.")
 
-    def check(state: ClusterState) -> HostId:
-        _require_no_role(state, host.id, name, is_up=lambda: is_up(host))
-        return host.id
-
-    _delete(cluster, check)
+    _delete(cluster, host.id, lambda state: _require_no_role(state, host.id, name, is_up=lambda: is_up(host)))
 
 
-def _delete(cluster: ClusterStore, check: Callable[[ClusterState], HostId]) -> None:
-    """Delete the host that `check` returns, provided that no guest has changed since the state that it has checked."""
+def _delete(cluster: ClusterStore, host: HostId, check: Callable[[ClusterState], None]) -> None:
+    """Delete a host unless `check` raises, provided that no guest has changed since the state that it has checked."""
     while True:
         if frozen := cluster.read().frozen:
             raise EtcdError(frozen)
         snapshot = store.read_snapshot(cluster.client, cluster.membership.cluster_id)
-        host = check(store.decode_state(snapshot.values))
+        check(store.decode_state(snapshot.values))
         conditions = [etcd.unmodified(store.GUESTS, snapshot.revision), etcd.equals(store.FROZEN, None)]
         if store.write(cluster.client, snapshot.cluster_id, conditions, [etcd.delete(store.host_key(host))]).succeeded:
             return

@@ -1,7 +1,7 @@
 """The operator's commands for a cluster: protect, unprotect, start, switchover, drain and undrain.
 
 A command validates its input, changes one spec or host in etcd, wakes the agents, and then watches their reports. The
-agents do the work, so interrupting a command changes nothing. An error that is raised before the change ends with
+agents do the work, so interrupting a command changes nothing. An error that is raised before any change includes
 "Nothing was changed."
 """
 
@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 from checkpointd.cluster.commands.client import UNCHANGED
 from checkpointd.cluster.local.pair_state import PairState
-from checkpointd.cluster.machine import placement, problems
+from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.actions import View
+from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.reports import DomainState
 from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec
 from checkpointd.cluster.summary import GuestState
@@ -31,6 +32,7 @@ from checkpointd.util.errors import (
     OwnershipError,
     ProtectionLostError,
     RefusedError,
+    UnsupportedGuestError,
     UsageError,
 )
 from checkpointd.util.problem import Problem
@@ -71,7 +73,7 @@ class Operations:
     def __init__(self, client: ClusterClient, output: Output, timeout: int | None = None) -> None:
         self._client, self._output, self._timeout = client, output, timeout
         self._started = time.monotonic()
-        self._troubled_since: dict[str, float] = {}  # by UUID
+        self._true_since: dict[str, float] = {}  # see _has_lasted()
 
     # ------------------------------------------------------------ protect
 
@@ -123,14 +125,16 @@ class Operations:
         old = survey.state.guests.get(info.uuid)
         term = max(self._last_pair_term(survey, owner, info), old.record.term if old else 0) + 1
         spec = GuestSpec(info=info, options=options)
+        self._require_mode(spec, owner)
         standby = self._admit(survey, spec, owner, wanted, overwrite=overwrite)
         guest = Guest(replace(spec, preferred_standby=standby.id), ClusterRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
         if old is None:
-            self._commit(survey, store.add_guest(info.uuid, guest) == guest)
+            written = store.add_guest(info.uuid, guest) == guest
         else:  # the record first: the agents ignore it while the guest is unmanaged
             swapped = store.swap(info.uuid, old.record, guest.record) == guest.record
-            self._commit(survey, swapped and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec)
+            written = swapped and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec
+        self._commit(survey, written, standby)
         self._output.line(f"{info.name} runs on {owner.name}. Standby: {standby.name}.")
         return info.uuid
 
@@ -138,14 +142,14 @@ class Operations:
         self, survey: Survey, uuid: str, wanted: Host | None, options: Options, *, overwrite: bool, wait: bool
     ) -> None:
         guest = survey.state.guests[uuid]
-        spec = replace(guest.spec, options=options)
-        if guest.record.standby is None and spec.desired is Desired.RUNNING:
+        spec, chosen = replace(guest.spec, options=options), None
+        if spec.options != guest.spec.options:
+            self._require_mode(spec, survey.owner(uuid))
+        needs_standby = guest.record.standby is None and spec.desired is Desired.RUNNING
+        if needs_standby or (wanted and wanted.id != guest.record.standby):
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted, overwrite=overwrite)
             spec = replace(spec, preferred_standby=chosen.id)
-        elif wanted and wanted.id != guest.record.standby:
-            self._admit(survey, spec, survey.owner(uuid), wanted, overwrite=overwrite)
-            spec = replace(spec, preferred_standby=wanted.id)
-        self._update(survey, uuid, spec)
+        self._update(survey, uuid, spec, chosen)
         if wanted and guest.record.standby not in (None, wanted.id):
             self._output.line(f"{wanted.name} is preferred from the next choice of a standby. The present one stays.")
         if spec.options != guest.spec.options:
@@ -155,6 +159,18 @@ class Operations:
                 for now in self._surveys(f"{spec.name} still has its old options"):
                     if now.guest(uuid).term > guest.record.term or self._is_stuck(now, uuid):
                         break
+
+    def _require_mode(self, spec: GuestSpec, owner: Host) -> None:
+        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode."""
+        if spec.options.get("mode") != "colo":
+            return
+        try:
+            reply = self._client.rpc.call(owner, "check_colo", timeout=SLOW_CALL, info=spec.info)
+        except CheckpointdError as error:
+            raise type(error)(f"Cannot check --mode colo on {owner.name}. {error} {UNCHANGED}") from error
+        if reply is not None:
+            problem = codec.decode(Problem, reply, lenient=True)
+            raise UnsupportedGuestError(f"{spec.name}: {problem.message} {UNCHANGED} {problem.hint}")
 
     def _locate(self, survey: Survey, guest: str) -> tuple[Host, DomainInfo]:
         """Return the host that runs a guest, and its description. A domain ID is one of this host."""
@@ -199,7 +215,7 @@ class Operations:
             host=owner.id, cluster=survey.state, quorum=True, local=survey.reports[owner.id], peers=survey.reports
         )
         refusals = []
-        for host in [wanted] if wanted else placement.candidates(view, spec.info.uuid):
+        for host in [wanted] if wanted else Placement(view).candidates(spec.info.uuid):
             try:
                 reply = self._client.rpc.call(
                     host, "prepare_standby", timeout=SLOW_CALL, spec=spec, owner=owner, overwrite=overwrite
@@ -320,9 +336,8 @@ class Operations:
             )
         owner, target = survey.owner(uuid), target or survey.state.hosts[record.standby]
         self._require_available(survey, target, owner, spec.name)
-        if target.id != record.standby:
-            self._admit(survey, spec, owner, target, overwrite=False)
-        self._update(survey, uuid, replace(spec, move_to=target.id))
+        prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target, overwrite=False)
+        self._update(survey, uuid, replace(spec, move_to=target.id), prepared)
         for survey in self._surveys(f"{spec.name} has not moved yet"):
             now, stored = survey.guest(uuid), survey.state.guests[uuid]
             if stored.record.owner == target.id and survey.is_running(uuid):
@@ -348,7 +363,9 @@ class Operations:
         """Move the guests and replicas of a host to the others, and wait until it has none."""
         survey = self._begin()
         host = survey.host(name)
-        running = [each.name for each in survey.summary.guests if each.host == name and each.state != "stopped"]
+        running = [
+            each.name for each in survey.summary.guests if each.host == name and each.state is not GuestState.STOPPED
+        ]
         if running and not survey.alternatives_to(host.id):
             raise ClusterError(
                 f"No other host is up and undrained, so {', '.join(running)} cannot move. {UNCHANGED} Start or undrain "
@@ -410,14 +427,16 @@ class Operations:
         if not wait:
             return
         for survey in self._surveys("Not all guests are protected yet"):
-            open_ = [each for each in survey.summary.guests if each.state not in ("protected", "stopped")]
-            if not open_:
+            pending = [
+                each for each in survey.summary.guests if each.state not in (GuestState.PROTECTED, GuestState.STOPPED)
+            ]
+            if not pending:
                 break
-            stuck = [each for each in open_ if self._is_stuck(survey, each.uuid)]
-            if stuck == open_:
+            stuck = [each for each in pending if self._is_stuck(survey, each.uuid)]
+            if stuck == pending:
                 reasons = (f"{each.name}: {each.detail}" for each in stuck)
                 raise ProtectionLostError("\n  ".join(["Not all guests are protected.", *reasons]))
-            self._output.progress(f"Waiting for {', '.join(each.name for each in open_)}.")
+            self._output.progress(f"Waiting for {', '.join(each.name for each in pending)}.")
         self._output.line("All guests are protected.")
 
     def _pause_of(self, host: Host, uuid: str) -> str:
@@ -451,17 +470,19 @@ class Operations:
         if host.id not in survey.reports:
             raise ClusterError(f"{host.name} is unreachable. {UNCHANGED} Start it or its agent.")
 
-    def _update(self, survey: Survey, uuid: str, new: GuestSpec) -> None:
+    def _update(self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None) -> None:
         old = survey.state.guests[uuid].spec
-        self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new) == new)
+        self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new) == new, prepared)
 
     def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
         new = replace(host, drain=drain)
         self._commit(survey, new == host or self._client.store.update_host(host, new) == new)
 
-    def _commit(self, survey: Survey, succeeded: bool) -> None:
+    def _commit(self, survey: Survey, succeeded: bool, prepared: Host | None = None) -> None:
+        """Wake the agents after a write, or raise if it has lost. `prepared`: the host that _admit() has returned."""
         if not succeeded:
-            raise ClusterError(f"An agent or another command has just changed the same entry. {UNCHANGED} Retry.")
+            effect = f"{prepared.name} keeps the volumes, if it has created any." if prepared else UNCHANGED
+            raise ClusterError(f"An agent or another command has just changed the same entry. {effect} Retry.")
         self._client.wake(survey.hosts_up)
 
     # ------------------------------------------------------------ waiting
@@ -492,5 +513,5 @@ class Operations:
         """Return whether `condition` has been true at every call with this key for PATIENCE."""
         now = time.monotonic()
         if not condition:
-            self._troubled_since.pop(key, None)
-        return condition and now - self._troubled_since.setdefault(key, now) >= PATIENCE * self._client.factor
+            self._true_since.pop(key, None)
+        return condition and now - self._true_since.setdefault(key, now) >= PATIENCE * self._client.factor

@@ -129,15 +129,7 @@ class LocalHost:
     """The hypervisor, daemons, ownership records and volumes of a host. Thread-safe, with one action per guest."""
 
     def __init__(
-        self,
-        *,
-        run_dir: Path,
-        state_dir: Path,
-        host: Host,
-        hypervisor: str = "auto",
-        config: Path | None = None,
-        untested_xen: bool = False,
-        timeout_factor: float = 1.0,
+        self, *, run_dir: Path, state_dir: Path, host: Host, config: Path | None = None, timeout_factor: float = 1.0
     ) -> None:
         """`host`: this one. `config`: the daemons' configuration file; None: the default. `timeout_factor` multiplies
         the times that a daemon may take. Raises UsageError if the secondary's configuration is invalid, and
@@ -150,9 +142,7 @@ class LocalHost:
             "state-dir": str(state_dir),
             "namespace": host.name,
             "no-metrics": "yes",
-            **({"hypervisor": hypervisor} if hypervisor != "auto" else {}),
             **({"config": str(config)} if config else {}),
-            **({"unsafe-untested-xen": "yes"} if untested_xen else {}),
         }
         self._config, self._factor = config, timeout_factor
         secondary = self._secondary_configuration()

@@ -165,7 +165,7 @@ class ResumeGuest:
 @dataclass(frozen=True, slots=True)
 class Claim:
     """Have the secondary stop acknowledging, commit, sync the disks, and store its claim. It refuses unless it has a
-    replica of `term`. After HANDOVER it does this unasked.
+    replica of `term`. After HANDOVER it does this without a command.
     """
 
     uuid: str

@@ -77,8 +77,3 @@ class Placement:
     def _guest_report(self, host: HostId, uuid: str) -> GuestReport:
         report = self._host_report(host)
         return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT
-
-
-def candidates(view: View, uuid: str) -> list[Host]:
-    """Return the hosts that can be the guest's standby, best first. See Placement.candidates()."""
-    return Placement(view).candidates(uuid)

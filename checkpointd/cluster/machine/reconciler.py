@@ -183,7 +183,7 @@ def _is_due(memory: _Memory, action: a.Action, now: int) -> bool:
     return now >= retry.until
 
 
-def accounts_for(stored: StoredRecord | None, record: ClusterRecord) -> bool:
+def _accounts_for(stored: StoredRecord | None, record: ClusterRecord) -> bool:
     """Return whether a host's stored state explains a later record that names it as the owner. If it does not, the host
     has lost state, and its disks may be as old as that state.
     """
@@ -200,7 +200,7 @@ def _is_forced(stored: StoredRecord, record: ClusterRecord) -> bool:
     """Return whether an operator has made this host the owner without etcd, which still has an unrelated `record`."""
     if stored.record.cause is not Cause.FORCED or not stored.is_owner or record == stored.record:
         return False
-    follows = record.cause in _BY_OPERATOR or (record.owner == stored.host and accounts_for(stored, record))
+    follows = record.cause in _BY_OPERATOR or (record.owner == stored.host and _accounts_for(stored, record))
     return not (follows and record.term > stored.record.term)
 
 
@@ -303,7 +303,7 @@ class _GuestStep:
             return None  # the copy on disk may be from before `unprotect`
         if record.owner != self.view.host:
             return a.Adopt(self.uuid, record, hosts.get(record.owner))
-        if not accounts_for(stored, record) or (self.local.restored and record.cause is not Cause.FORCED):
+        if not _accounts_for(stored, record) or (self.local.restored and record.cause is not Cause.FORCED):
             return self._blocked(problems.stale_state(self.spec.name, record.term))
         if stored and stored.has_claim:
             return a.Promote(self.uuid, record)

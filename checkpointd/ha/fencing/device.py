@@ -73,7 +73,7 @@ class DeviceFence(HostFence):
 
         def usable(stored: DeviceResult) -> bool:
             # A power-off proves nothing about a host that was alive after it, even if the boot ID is the same: that of
-            # a container can be reused. A failure applies only to those who have waited for it.
+            # a container can be reused. A failure applies only to callers that have waited for it.
             oldest_ns = began_ns if stored.problem else target.alive_ns
             return stored.boot_id == target.boot_id and oldest_ns < stored.time_ns <= time.monotonic_ns()
 

@@ -58,8 +58,8 @@ class BootConfig:
         wrong = []
         if not lib.program_parse(self.program.encode(), ffi.new("struct program *")):
             wrong.append(
-                f"--program {self.program!r} must be one of kv, dirty:PAGES, dirty:PAGES@RATE, disk:BLOCKS, "
-                "disk:BLOCKS@RATE and compute:PAGES"
+                f"--program {self.program!r} must be one of kv, kv:PAGES, kv:PAGES@RATE, dirty:PAGES, "
+                "dirty:PAGES@RATE, disk:BLOCKS, disk:BLOCKS@RATE and compute:PAGES"
             )
         if self.memory % PAGE_SIZE or not 16 * PAGE_SIZE <= self.memory <= MEMORY_MAX:
             wrong.append(f"--memory must be a multiple of 4KiB, from 64KiB to 16TiB, not {self.memory} bytes")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
 import threading
 from contextlib import closing, suppress
@@ -22,6 +23,7 @@ from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
 from checkpointd.hypervisor.embedded.volume import NAME
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from checkpointd.net.base import OutputStats
+from checkpointd.net.packet_mirror import mirror_socket_pair
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 
@@ -111,8 +113,11 @@ class EmbeddedOutput:
     The packets are in the guest's host (csrc/nic.c). Each call updates the shared ring state and wakes the host.
     """
 
-    def __init__(self, client: Any) -> None:
+    def __init__(self, client: Any, send: Callable[[Message, Sequence[int]], Message]) -> None:
+        """`send` sends a request with descriptors to the guest's host."""
         self._client = client
+        self._request = send
+        self._mirror: socket.socket | None = None  # the writing end, which the guest's host shares
 
     @property
     def table(self) -> int:
@@ -127,6 +132,32 @@ class EmbeddedOutput:
 
     def release(self, closed: int) -> None:
         lib.client_release(self._attached(), closed)
+
+    def release_frames(self, output_epoch: int, count: int) -> None:
+        lib.client_release_frames(self._attached(), output_epoch, count)
+
+    def open_mirror(self) -> socket.socket:
+        self._attached()
+        self.close_mirror()
+        try:
+            reading, self._mirror = mirror_socket_pair()
+        except OSError as error:
+            raise HypervisorError(
+                f"Cannot open the packet mirror: {error.strerror}. Check this process's limit of open files."
+            ) from error
+        try:
+            self._request({"op": "mirror"}, [self._mirror.fileno()])
+        except BaseException:
+            reading.close()
+            self.close_mirror()
+            raise
+        return reading
+
+    def close_mirror(self) -> None:
+        mirror, self._mirror = self._mirror, None
+        if mirror is not None:
+            with mirror:
+                mirror.shutdown(socket.SHUT_WR)  # the host's next record fails, which ends its mirroring
 
     def unplug(self) -> None:
         lib.client_unplug(self._attached())
@@ -144,6 +175,7 @@ class EmbeddedOutput:
 
     def detach(self) -> None:
         """Refuse further calls, because the domain is closed. Buffered packets stay buffered."""
+        self.close_mirror()
         self._client = None
 
     def _attached(self) -> Any:
@@ -184,7 +216,7 @@ class EmbeddedDomain:
             self._connection.close()
             raise
         self._ended: EndReason | None = None
-        self._output = EmbeddedOutput(self._client)
+        self._output = EmbeddedOutput(self._client, self._call)
         self._disks: EmbeddedDisks | None = None
         try:
             if of_disk:
@@ -218,9 +250,9 @@ class EmbeddedDomain:
             lambda rule: int(lib.client_add_fault(self._client, rule)),
         )
 
-    def _call(self, request: protocol.Message) -> protocol.Message:
+    def _call(self, request: protocol.Message, descriptors: Sequence[int] = ()) -> protocol.Message:
         with self._lock:
-            return protocol.call(self._connection, request)[0]
+            return protocol.call(self._connection, request, descriptors)[0]
 
     @property
     def info(self) -> DomainInfo:

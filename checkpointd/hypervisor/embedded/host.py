@@ -92,6 +92,7 @@ class HostConfig:
     populated: bytes | None = None  # bitmap of the populated pages; None: all
     base_step: int = 0  # the replica's step, at which the guest resumes; 0: a new guest
     devices: bytes = b""  # the replica's device state; b"": the power-on state
+    inputs: bytes = b""  # a secondary VM: the input log entries of its steps since `base_step`
 
 
 class GuestHost:
@@ -117,7 +118,8 @@ class GuestHost:
         )
         udp = None
         try:
-            os.write(input_log, start)
+            with os.fdopen(input_log, "ab", closefd=False) as file:
+                file.write(start + build.inputs)
             if disk:
                 state_dir = Path(build.state_dir) if build.state_dir else paths.state_dir()
                 self._volume = EmbeddedVolume(domain_dir.directory.parent, build.info.uuid, disk, state_dir)
@@ -140,7 +142,7 @@ class GuestHost:
                 )
             if self._volume is not None:
                 check(lib.host_add_disk(pointer, disk, *self._volume.hand_over()), "Cannot serve the guest's disk")
-            if build.base_step:
+            if build.base_step or build.devices:
                 taken = lib.guest_load_devices(pointer.machine, build.devices, len(build.devices))
                 check(taken, "The replica is torn: its device state does not match its memory")
         except BaseException:
@@ -261,15 +263,16 @@ class GuestHost:
             self._hung_up(connection)
             return
         request, descriptors = message
-        for fd in descriptors:
-            os.close(fd)  # no request carries descriptors
         try:
-            self._handle(connection, request)
+            self._handle(connection, request, descriptors)
         except (HypervisorError, OSError) as error:
             # OSError: for example, no descriptor left for another engine.
             self._answer(connection, protocol.failure(error))
         except (KeyError, TypeError, ValueError, OverflowError) as error:
             self._answer(connection, {"error": f"Malformed request: {error!r}."})
+        finally:
+            for fd in descriptors:
+                os.close(fd)
 
     def _answer(self, connection: socket.socket, answer: Message, fds: tuple[int, ...] = ()) -> None:
         with suppress(OSError):  # the client has disconnected; end of file follows
@@ -286,7 +289,7 @@ class GuestHost:
 
     # ---- requests ----
 
-    def _handle(self, connection: socket.socket, request: Message) -> None:
+    def _handle(self, connection: socket.socket, request: Message, descriptors: list[int]) -> None:
         answer: Message = {}
         match request["op"]:
             case "info":
@@ -300,6 +303,10 @@ class GuestHost:
             case "enable-log":
                 self._require_engine(connection)
                 check(lib.host_enable_log(self._pointer), "The dirty log is already enabled")
+            case "mirror":
+                self._require_engine(connection)
+                (mirror,) = descriptors
+                lib.host_set_mirror(self._pointer, os.dup(mirror))
             case "watch-disk" | "copy-disk" as op:
                 self._require_engine(connection)
                 if self._volume is None:

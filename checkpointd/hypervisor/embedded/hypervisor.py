@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon import paths
 from checkpointd.ha.failover_log import lost
-from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainState, EndReason, LocalGuest, NoCompleteCheckpointError
 from checkpointd.hypervisor.capacity import available_memory
@@ -25,7 +24,7 @@ from checkpointd.hypervisor.embedded.domain_dir import (
 )
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
-from checkpointd.hypervisor.embedded.protocol import NotStartedError
+from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
@@ -33,6 +32,7 @@ from checkpointd.util.proc import is_alive, kill_and_wait
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from checkpointd.block.overlay import DiskOverlay
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, ReplicaView
@@ -52,11 +52,14 @@ class EmbeddedRestorer:
         self._failover_log = failover_log
         self._hypervisor = hypervisor
         self._incoming: EmbeddedIncoming | None = None
+        self._vm: EmbeddedSecondaryVm | None = None
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         """Do nothing: start() also receives the description."""
 
     def prepare(self, info: DomainInfo, replica: ReplicaView) -> None:
+        if self._vm is not None and not self._vm.closed:
+            return
         if self._incoming is not None and not self._incoming.is_waiting:
             self.discard()
         if self._incoming is None:
@@ -73,19 +76,16 @@ class EmbeddedRestorer:
             )
         self.prepare(info, replica)
         assert self._incoming is not None
-        never_ran = self._failover_log.records.load(info.uuid).never_ran
-        self._failover_log.advance(info.uuid, FailoverPhase.FINISHED)
-        try:
-            started = self._incoming.start(
+        with incoming.finishing(self._failover_log, info.uuid):
+            waiting, self._incoming = self._incoming, None  # a retry starts with a new process
+            return waiting.start(
                 replica.context, replica.devices, bytes(replica.populated), paused=paused, term=info.promoted_term
             )
-        except BaseException as error:
-            self.discard()  # a retry starts with a new process
-            if never_ran and isinstance(error, NotStartedError):
-                self._failover_log.advance(info.uuid, FailoverPhase.FEEDING)
-            raise
-        self._incoming = None
-        return started
+
+    def secondary_vm(self, info: DomainInfo, overlay: DiskOverlay | None) -> EmbeddedSecondaryVm:
+        self.discard()  # takes a few milliseconds
+        self._vm = EmbeddedSecondaryVm(info, overlay, self._hypervisor.namespace, self._failover_log)
+        return self._vm
 
     def resume(self, left: FailoverRecord) -> int:
         """Return the domid of the guest that an earlier secondary process has started. A domain with its UUID must be
@@ -206,7 +206,8 @@ class EmbeddedHypervisor:
         domains = self.domains()
         states = toolstack.query_all(domains, QUERY_TIMEOUT)
         # Read after the domains: a host writes this file before it publishes a domain, and before it withdraws one.
-        found = {uuid: self._without_domain(uuid, last) for uuid, last in read_last_domains(self.namespace).items()}
+        lasts, published = read_last_domains(self.namespace), {info.uuid for info in domains}
+        found = {uuid: self._without_domain(uuid, last) for uuid, last in lasts.items() if uuid not in published}
         for info in domains:
             if (view := states.get(info.domid)) is None:
                 found[info.uuid] = LocalGuest(DomainState.UNKNOWN, info, output_blocked=True)
@@ -269,6 +270,12 @@ class EmbeddedHypervisor:
 
     def free_memory(self) -> int:
         return available_memory()
+
+    def check_colo(self, info: DomainInfo) -> None:
+        return None
+
+    def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
+        """An embedded secondary VM ends with its secondary."""
 
     def require_secondary_host(self) -> None:
         """Do nothing: any host can be the secondary for embedded guests."""

@@ -14,13 +14,14 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import paths
 from checkpointd.daemon.background import BackgroundCall
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir
@@ -32,13 +33,13 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
+    from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.embedded.protocol import Message
 
 # Seconds that start() waits for the reply: BIND_TIMEOUT, plus time for the interpreter of a new process to start.
 START_TIMEOUT = BIND_TIMEOUT + 10.0
-DISCARD_TIMEOUT = 5.0  # seconds for the idle waiting process to exit
 # Codecs to preload. Python loads them on first use, and its library may have been removed by the time of a failover.
 CODECS = ("ascii", "idna")
 START_CHECK_TIMEOUT = 20.0  # s, as for xl; starting an interpreter and loading all modules takes a third of a second
@@ -77,6 +78,19 @@ def check_can_start(namespace: Path) -> Problem | None:
         f"The process that would run the guest after a failover cannot start: {cause}.",
         "Check this host's free memory and its checkpointd installation.",
     )
+
+
+@contextmanager
+def finishing(failover_log: FailoverLog, uuid: str) -> Iterator[None]:
+    """Store FINISHED before a start request, and withdraw it if the process reports that the guest has never run."""
+    never_ran = failover_log.records.load(uuid).never_ran
+    failover_log.advance(uuid, FailoverPhase.FINISHED)
+    try:
+        yield
+    except protocol.NotStartedError:
+        if never_ran:
+            failover_log.advance(uuid, FailoverPhase.FEEDING)
+        raise
 
 
 class EmbeddedIncoming:
@@ -130,43 +144,27 @@ class EmbeddedIncoming:
                     f"A populated bitmap of {len(populated)} bytes does not fit the guest. The guest was not started. "
                     "Report this as a bug, with the archive from `checkpointd diagnose`."
                 )
-            answer = self._request_start((context, devices, populated), paused, term)
+            self._socket.settimeout(START_TIMEOUT)
+            request = {"op": "start", "paused": paused, "term": term}
+            answer, _ = protocol.call(self._socket, request, parts=(context, devices, populated))
         except BaseException:
-            self._process.kill()  # it may still be starting, and must not write to an image that will be reused
-            self.discard()
+            self.discard()  # it may still be starting, and must not write to an image that will be reused
             raise
         self._socket.close()
         # The guest's process may outlive this one, which must reap it otherwise.
         BackgroundCall("guest-reaper").start(self._process.wait)
         return codec.decode(DomainInfo, answer["info"])
 
-    def _request_start(self, state: tuple[bytes, bytes, bytes], paused: bool, term: int) -> protocol.Message:
-        """Send the start request and wait for the reply. The state is passed in a memfd, because a large guest's bitmap
-        does not fit in a message.
-        """
-        blob = os.memfd_create("checkpointd-start", os.MFD_CLOEXEC)
-        try:
-            with os.fdopen(blob, "wb", closefd=False) as file:
-                file.write(b"".join(state))
-            self._socket.settimeout(START_TIMEOUT)
-            request = {"op": "start", "sizes": [len(part) for part in state], "paused": paused, "term": term}
-            return protocol.call(self._socket, request, (blob,))[0]
-        finally:
-            os.close(blob)
-
     def discard(self) -> None:
         """End the waiting process. Idempotent. Does nothing to a guest that was started."""
         if self._socket.fileno() < 0:
             return
         self._socket.close()
-        try:
-            self._process.wait(DISCARD_TIMEOUT)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+        self._process.kill()  # it has left no trace, and may still be loading its modules
+        self._process.wait()
 
 
-def _check_memory(info: DomainInfo, context: GuestContext, memory_fd: int, populated: bytes) -> None:
+def check_memory(info: DomainInfo, context: GuestContext, memory_fd: int, populated: bytes) -> None:
     """Raise HypervisorError unless the context and the RAM belong to this guest and to the same step."""
     if (context.uuid, context.nr_pfns, context.program) != (info.uuid, info.nr_pfns, info.config["program"]):
         raise HypervisorError(
@@ -194,7 +192,8 @@ def _claim(namespace: Path, domid: int) -> DomainDir:
     return DomainDir.claim_next(namespace, domid + 1)
 
 
-def _build(build: HostConfig, namespace: Path) -> GuestHost:
+def build_host(build: HostConfig, namespace: Path) -> GuestHost:
+    """Make this process the host of a promoted guest, without starting the guest. Raises CheckpointdError."""
     domain_dir = _claim(namespace, build.info.domid)
     try:
         domain_dir.record(build.info.uuid)
@@ -206,6 +205,30 @@ def _build(build: HostConfig, namespace: Path) -> GuestHost:
     except BaseException:
         domain_dir.close()
         raise
+
+
+def run_promoted(host: GuestHost, build: HostConfig, channel: socket.socket, *, paused: bool) -> None:
+    """Start the guest, reply to the secondary's start request on `channel`, and run the guest until it ends."""
+    info = build.info
+    guest = boot.BootConfig(
+        namespace=str(host.domain_dir.directory.parent),
+        program=str(info.config["program"]),
+        memory=info.nr_pfns * PAGE_SIZE,
+        disk=info.disks.get(volume.NAME, 0),
+        output_limit=int(info.config["output_limit"]),
+        paused=paused,
+        term=info.promoted_term,
+        state_dir=build.state_dir,
+    )
+
+    def started() -> None:
+        with suppress(OSError):  # the secondary has died; the guest runs anyway
+            protocol.send(channel, {"info": codec.encode(replace(host.info, ram_pages=host.ram_pages))})
+        channel.close()
+        os.close(build.memory_fd)
+        boot.set_title(host)
+
+    boot.run_host(host, guest, started)
 
 
 def _run_check(namespace: Path) -> int:
@@ -235,40 +258,20 @@ def main(argv: Sequence[str]) -> int:
     channel = socket.socket(fileno=config["socket"])
     channel.set_inheritable(False)
     info = codec.decode(DomainInfo, config["info"])
-    received = protocol.receive(channel)
+    received = protocol.receive_parts(channel)
     if received is None:
         return 0  # the secondary has died, or has discarded this process
-    request, (blob,) = received
+    request, (tail, devices, populated) = received
     info = info.in_term(request["term"])  # the description still has the old host's term
-    with os.fdopen(blob, "rb") as file:
-        file.seek(0)
-        tail, devices, populated = (file.read(size) for size in request["sizes"])
     try:
         context = GuestContext.parse(tail)
-        _check_memory(info, context, memory_fd, populated)
-        host = _build(HostConfig(info, memory_fd, config["state_dir"], populated, context.step, devices), namespace)
+        check_memory(info, context, memory_fd, populated)
+        build = HostConfig(info, memory_fd, config["state_dir"], populated, context.step, devices)
+        host = build_host(build, namespace)
     except CheckpointdError as error:
         protocol.send(channel, protocol.failure(protocol.NotStartedError(str(error))))
         return error.exit_code
-    guest = boot.BootConfig(
-        namespace=str(namespace),
-        program=context.program,
-        memory=info.nr_pfns * PAGE_SIZE,
-        disk=info.disks.get(volume.NAME, 0),
-        output_limit=int(info.config["output_limit"]),
-        paused=bool(request["paused"]),
-        term=info.promoted_term,
-        state_dir=config["state_dir"],
-    )
-
-    def started() -> None:
-        with suppress(OSError):  # the secondary has died; the guest runs anyway
-            protocol.send(channel, {"info": codec.encode(replace(host.info, ram_pages=host.ram_pages))})
-        channel.close()
-        os.close(memory_fd)
-        boot.set_title(host)
-
-    boot.run_host(host, guest, started)
+    run_promoted(host, build, channel, paused=request["paused"])
     return 0
 
 

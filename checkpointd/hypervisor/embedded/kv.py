@@ -101,6 +101,10 @@ class KvClient:
         """Write the key to the guest's disk. The reply is sent once the write is durable."""
         return self.request("save", key)
 
+    def random(self) -> KvReply:
+        """Request a number that the guest's host draws. A secondary VM draws another one, which is a divergence."""
+        return self.request("random")
+
     def request(self, *words: str) -> KvReply:
         """Send a request until it is answered. Raises KvTimeoutError after the timeout; the guest may or may not have
         executed the request then.
@@ -201,6 +205,8 @@ class KvChecker:
     def timed_out(self, verb: str, key: str, value: str = "") -> None:
         """Record a request that has timed out."""
         self.unanswered += 1
+        if not key:
+            return
         known = self._keys.setdefault(key, _Key())
         if verb in WRITES:
             self._change(known, [state.with_unanswered("+" if verb == "incr" else value) for state in known.memory])
@@ -211,7 +217,7 @@ class KvChecker:
         if answer.step <= self._step:
             self.violations.append(f"the guest went back from step {self._step} to {answer.step}")
         self._step = max(self._step, answer.step)
-        if answer.error:
+        if answer.error or not key:
             return
         known = self._keys.setdefault(key, _Key())
         if all(state.contradiction(verb, value, answer) for state in known.memory):
@@ -252,9 +258,11 @@ class KvLoad(threading.Thread):
         keys: int = 16,
         timeout: float = REQUEST_TIMEOUT,
         disk: bool = False,
+        diverging: float = 0.0,
     ) -> None:
         """`pause`: seconds between an answer and the next request. `disk`: the guest has one, so keys are saved, too.
-        The caller closes the transport after stop().
+        `diverging`: the share of requests that cause a divergence in COLO mode. The caller closes the transport after
+        stop().
         """
         super().__init__(name=f"kv-load-{seed}", daemon=True)
         self._random = random.Random(seed)  # noqa: S311 - a load, no secret
@@ -262,7 +270,7 @@ class KvLoad(threading.Thread):
         self._name = f"load{seed}-{random.SystemRandom().getrandbits(48):012x}"
         self._client = KvClient(transport, self._name, timeout=timeout)
         self._checker = KvChecker(disk=disk)
-        self._pause, self._keys = pause, keys
+        self._pause, self._keys, self._diverging = pause, keys, diverging
         self._verbs = ("set", "set", "incr", "incr", "get", *["save"] * disk)
         self._stopping = threading.Event()
         self._longest = 0.0
@@ -272,10 +280,17 @@ class KvLoad(threading.Thread):
         """Violations seen so far, while the load runs."""
         return list(self._checker.violations)
 
+    @property
+    def answered(self) -> int:
+        """Requests answered so far, while the load runs."""
+        return self._checker.answered
+
     def run(self) -> None:
         turn = 0
         while not self._stopping.is_set():
             turn += 1
+            if self._diverging and self._random.random() < self._diverging:
+                self._do("random", "", "")
             number = self._random.randrange(self._keys)
             verb = self._random.choice(self._verbs)
             # A key is either set or counted, never both.

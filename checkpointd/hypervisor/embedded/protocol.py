@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import array
 import json
+import os
 import socket
 import sys
 from typing import TYPE_CHECKING, Any
@@ -83,17 +84,50 @@ def receive(connection: socket.socket) -> tuple[Message, list[int]] | None:
     return json.loads(data), list(descriptors)
 
 
+def send_parts(connection: socket.socket, message: Message, parts: Sequence[bytes]) -> None:
+    """Send a message with binary parts. They are in a memfd, because a large guest's bitmap does not fit in a
+    message.
+    """
+    with os.fdopen(os.memfd_create("checkpointd-parts", os.MFD_CLOEXEC), "wb") as file:
+        file.write(b"".join(parts))
+        file.flush()
+        send(connection, {**message, "sizes": [len(part) for part in parts]}, (file.fileno(),))
+
+
+def receive_parts(connection: socket.socket) -> tuple[Message, list[bytes]] | None:
+    """Wait for the next message. Returns it and the parts from send_parts(), if any; None once the peer has closed."""
+    if (received := receive(connection)) is None:
+        return None
+    message, descriptors = received
+    if not descriptors:
+        return message, []
+    with os.fdopen(descriptors[0], "rb") as file:
+        file.seek(0)
+        return message, [file.read(size) for size in message["sizes"]]
+
+
 def failure(error: Exception) -> Message:
     return {"error": str(error), "kind": type(error).__name__}
 
 
-def call(connection: socket.socket, request: Message, descriptors: Sequence[int] = ()) -> tuple[Message, list[int]]:
-    """Send a request and wait for the reply, up to the socket's timeout.
+def raise_failure(reply: Message) -> None:
+    """Raise the exception that a reply from failure() describes. Does nothing for another reply."""
+    if "error" in reply:
+        raise _KINDS.get(reply.get("kind", ""), HypervisorError)(reply["error"])
+
+
+def call(
+    connection: socket.socket, request: Message, descriptors: Sequence[int] = (), *, parts: Sequence[bytes] = ()
+) -> tuple[Message, list[int]]:
+    """Send a request with either descriptors or binary parts, and wait for the reply, up to the socket's timeout.
 
     Raises HostLostError if the host is gone, HypervisorError if it refuses or does not answer.
     """
     try:
-        send(connection, request, descriptors)
+        if parts:
+            send_parts(connection, request, parts)
+        else:
+            send(connection, request, descriptors)
         answer = receive(connection)
     except TimeoutError:
         raise HypervisorError(
@@ -110,7 +144,5 @@ def call(connection: socket.socket, request: Message, descriptors: Sequence[int]
             "The guest's host is gone: its control socket was closed. Check with `checkpointd status` whether the "
             "guest has failed over before you start it again."
         )
-    message, received = answer
-    if "error" in message:
-        raise _KINDS.get(message.get("kind", ""), HypervisorError)(message["error"])
-    return message, received
+    raise_failure(answer[0])
+    return answer

@@ -12,6 +12,8 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.xen import eligibility, inspection, versions
+from checkpointd.hypervisor.xen.colo.promotion import VmHost
+from checkpointd.hypervisor.xen.colo.shell import colo_problem
 from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.last_domain import LastDomains
@@ -70,10 +72,11 @@ class XenHypervisor:
         return {disk: paths[disk] for disk in info.disks if disk in paths}
 
     def domains(self) -> list[DomainInfo]:
-        """List the running domains except dom0, without their xl configurations. find() adds those."""
+        """List the running domains except dom0 and secondary VMs, without their xl configurations (see find())."""
         store = Xenstore(self._libs)
         try:
-            return [self._describe(info, store) for info in self._list()]
+            found = [self._describe(info, store) for info in self._list()]
+            return [info for info in found if not _is_secondary_vm(info)]
         finally:
             store.close()
 
@@ -103,6 +106,9 @@ class XenHypervisor:
             return False
         return promoted or not IncomingFiles(self._run_dir / "xen").is_orphan(self._xl_domains(), info)
 
+    def check_colo(self, info: DomainInfo) -> Problem | None:
+        return colo_problem(str(info.config["xl"]))
+
     def attach(self, domid: int, *, output_limit: int | None = None) -> XenDomain:
         if domid == 0:
             raise HypervisorError("Cannot protect dom0. Specify a guest domain.")
@@ -128,7 +134,8 @@ class XenHypervisor:
         try:
             for info in self._list(ended=True):
                 found, reason = self._describe(info, store), end_reason(info.flags)
-                if found.uuid == uuid and reason is not None and not info.flags & lib.XEN_STATE_DYING:
+                is_guest = found.uuid == uuid and not _is_secondary_vm(found)
+                if is_guest and reason is not None and not info.flags & lib.XEN_STATE_DYING:
                     return found, reason
         finally:
             store.close()
@@ -158,7 +165,9 @@ class XenHypervisor:
         """Return the state of the domain with this `struct xen_dominfo *`; None: it is only a copy of a guest."""
         paused, dying = domain.flags & lib.XEN_STATE_PAUSED, domain.flags & lib.XEN_STATE_DYING
         unstarted = paused and not domain.cpu_time  # libxl is building it, and unpauses it last
-        if info.name.endswith(migration_detect.AWAY) or (unstarted and info.name.endswith(migration_detect.INCOMING)):
+        if info.name.endswith(migration_detect.AWAY) or _is_secondary_vm(info):
+            return None
+        if unstarted and info.name.endswith(migration_detect.INCOMING):
             return None
         if (paused and IncomingFiles(self._run_dir / "xen").is_copy(info.uuid, info.domid)) or (unstarted and dying):
             return None
@@ -226,6 +235,12 @@ class XenHypervisor:
 
     def require_secondary_host(self) -> None:
         requirements.require_fixed_dom0()
+
+    def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
+        with closing(Xenstore(self._libs)) as store:
+            found = [self._describe(domain, store) for domain in each_domain(self._libs)]
+        host = VmHost(self._xl_domains(), self._run_dir / "xen", failover_log)
+        host.destroy_orphans({info.uuid for info in found if _is_secondary_vm(info)})
 
     def check_can_restore(self, config: str) -> Problem | None:
         return requirements.check_can_restore(config, self._allow.settings)
@@ -354,3 +369,7 @@ class XenHypervisor:
         state = ffi.new("struct xen_dominfo *")
         check(lib.xen_domain_state(self._libs, domid, state), f"Cannot query domain {domid}")
         return bool(lib.xen_is_suspended(state))
+
+
+def _is_secondary_vm(info: DomainInfo) -> bool:
+    return info.name.endswith(migration_detect.SECONDARY_VM)

@@ -194,6 +194,11 @@ class Xenstore:
         if not self._libs.xs_unwatch(self.handle, path.encode(), token.encode()):
             raise self._error(f"cannot stop watching {path}")
 
+    def introduce(self, domid: int, pfn: int, port: int) -> None:
+        """Make xenstored serve the domain's ring at `pfn` through the event channel `port`."""
+        if not self._libs.xs_introduce_domain(self.handle, domid, pfn, port):
+            raise self._error(f"cannot introduce domain {domid}")
+
     def fileno(self) -> int:
         """Return a descriptor that is readable once a watch has fired."""
         return int(self._libs.xs_fileno(self.handle))

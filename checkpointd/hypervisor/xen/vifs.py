@@ -13,6 +13,7 @@ from __future__ import annotations
 import errno
 import re
 import socket
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.hypervisor.xen.devices import EMULATED, NETWORK, interfaces
@@ -23,7 +24,6 @@ from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
-    from pathlib import Path
 
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.xen.devices import Device
@@ -60,6 +60,48 @@ def _present() -> list[str]:
     return [name for _, name in socket.if_nameindex()]
 
 
+def is_connected(vif: str) -> bool:
+    """Return whether the guest's driver has connected to this vif, so that it can receive frames."""
+    link = Path("/sys/class/net", vif)
+    try:
+        # The kernel updates the operational state, and starts the queue, some time after the carrier has changed.
+        return (link / "carrier").read_bytes() == b"1\n" and (link / "operstate").read_bytes() == b"up\n"
+    except OSError:  # it is down or gone
+        return False
+
+
+class LinkEvents:
+    """A descriptor that becomes readable when any link or tc filter changes."""
+
+    def __init__(self) -> None:
+        """Raises OSError."""
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
+        try:
+            self._socket.bind((0, RTMGRP_LINK | RTMGRP_TC))
+        except OSError:
+            self._socket.close()
+            raise
+
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
+    def clear(self) -> bool:
+        """Make the descriptor unreadable, and return whether anything has changed. Raises OSError."""
+        changed = False
+        while True:
+            try:
+                self._socket.recv(NETLINK_READ_SIZE)
+            except BlockingIOError:
+                return changed
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:  # lost events are harmless, because the caller rescans
+                    raise
+            changed = True
+
+    def close(self) -> None:
+        self._socket.close()
+
+
 class GuestNetwork:
     """The output buffer of one guest, and the netlink socket that detects new vifs.
 
@@ -75,10 +117,8 @@ class GuestNetwork:
         self._domid = info.domid
         self._unbuffered = {device.interface for device in unbuffered}
         self._state_path = state.path_of(run_dir, info.domid)
-        self._events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+        self._events = LinkEvents()
         try:
-            self._events.setblocking(False)
-            self._events.bind((0, RTMGRP_LINK | RTMGRP_TC))
             self.output = NetworkOutput(
                 self._names(devices), self._state_path, limit, uuid=info.uuid, domid=info.domid, name=info.name
             )
@@ -93,7 +133,7 @@ class GuestNetwork:
     def follow(self, devices: Iterable[Device]) -> None:
         """Buffer new vifs, and restore filters that another program has removed. Raises HypervisorError."""
         try:
-            self._drain_events()
+            self._events.clear()
             self.output.sync_interfaces(self._names(devices))
         except (OSError, NativeError) as error:
             raise HypervisorError(
@@ -110,16 +150,12 @@ class GuestNetwork:
         if ended:
             self._state_path.unlink(missing_ok=True)
 
-    def _names(self, devices: Iterable[Device]) -> list[str]:
-        found = vifs_among(self._domid, devices, _present())
-        return [name for name in found if name.removesuffix(EMULATED) not in self._unbuffered]
-
-    def _drain_events(self) -> None:
-        while True:
-            try:
-                self._events.recv(NETLINK_READ_SIZE)
-            except BlockingIOError:
-                return
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:  # lost events are harmless, because the caller rescans
-                    raise
+    def _names(self, devices: Iterable[Device]) -> dict[str, int]:
+        """Map the name of each interface to buffer to the devid of its vif."""
+        devices = list(devices)
+        devids = {device.interface: device.ident for device in devices if device.interface}
+        return {
+            name: int(devids.get(vif) or vif.rpartition(".")[2])
+            for name in vifs_among(self._domid, devices, _present())
+            if (vif := name.removesuffix(EMULATED)) not in self._unbuffered
+        }

@@ -86,3 +86,16 @@ def test_demo_ctrl_c_that_reaches_the_guest_first_is_reported_as_an_interrupt(mo
     monkeypatch.setattr("time.sleep", Mock(side_effect=KeyboardInterrupt))  # as the signal does there
     with pytest.raises(KeyboardInterrupt):
         scenario._check_killed(guest)
+
+
+@pytest.mark.slow
+def test_colo_demo_promotes_the_secondary_vm_and_loses_nothing(short: Path) -> None:
+    command = [sys.executable, "-m", "checkpointd.cli.main", "demo", "--colo", "--json", "--work-dir", str(short)]
+    options = ("--memory", "8MiB", "--interval", "250ms")  # on a busy machine, COLO would fall back at 100 ms
+    done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = json.loads(done.stdout.splitlines()[-1])
+    assert (result["ok"], result["violations"], result["memory_difference"]) == (True, [], "")
+    assert (result["promoted_copy"], result["divergences"]["payload"] > 0) == ("secondary-vm", True)
+    assert list(short.iterdir()) == []
+    until(lambda: not users_of(short), "the end of all that it started")

@@ -46,7 +46,14 @@ def protect(net: Network, tmp_path: Path) -> Iterator[Callable[..., NetworkOutpu
     made = []
 
     def make(*names: str) -> NetworkOutput:
-        output = NetworkOutput(names or ["vif1.0"], path(tmp_path), LIMIT, uuid="8a5e", domid=1, name="web")
+        output = NetworkOutput(
+            {name: number for number, name in enumerate(names or ["vif1.0"])},
+            path(tmp_path),
+            LIMIT,
+            uuid="8a5e",
+            domid=1,
+            name="web",
+        )
         made.append(output)
         return output
 
@@ -336,15 +343,15 @@ def test_new_interface_is_blocked_until_its_tap_exists(
             return made(index)
 
         monkeypatch.setattr(tc, "create_tap", create_tap)
-        output.sync_interfaces(["vif1.0", "vif1.1"])
+        output.sync_interfaces({"vif1.0": 0, "vif1.1": 1})
         held = output.stats().buffered_packets
         packets.send(frame(b"held"))
         closed = end_epoch(output, held=held + 1)
-        output.sync_interfaces(["vif1.0"])  # no longer listed, but it still exists
+        output.sync_interfaces({"vif1.0": 0})  # no longer listed, but it still exists
         output.release(closed)
         assert next_text(client) == b"held"
     net.dom0.ip("link del vif1.1")
-    output.sync_interfaces(["vif1.0"])
+    output.sync_interfaces({"vif1.0": 0})
     assert output.dropped() == {"vif1.0": 0}
     assert output.stats().buffering
 
@@ -368,8 +375,8 @@ def test_removed_filter_or_tap_is_repaired(
     output.plug()
     net.dom0.run(*removed.split())
     assert output.dropped() == {"vif1.0": 0}
-    output.sync_interfaces(["vif1.0"])
-    output.sync_interfaces(["vif1.0"])
+    output.sync_interfaces({"vif1.0": 0})
+    output.sync_interfaces({"vif1.0": 0})
     assert output.stats().repairs == 1
     guest.send(frame(b"held"))
     output.release(end_epoch(output, held=1))
@@ -390,7 +397,7 @@ def test_new_interface_is_blocked_if_state_file_is_unwritable(
     with monkeypatch.context() as full:
         full.setattr(state, "store", Mock(side_effect=HypervisorError("no space left")))
         with pytest.raises(HypervisorError, match="no space left"):
-            output.sync_interfaces(["vif1.0", "vif1.2"])
+            output.sync_interfaces({"vif1.0": 0, "vif1.2": 2})
     index = tc.index_of("vif1.2")
     assert index is not None
     assert tc.is_redirected(index)
@@ -417,7 +424,7 @@ def test_interface_that_appears_later_is_buffered(
     output = protect("vif7.0")
     output.plug()
     assert output.dropped() == {}
-    output.sync_interfaces(["vif7.0", "vif1.0"])
+    output.sync_interfaces({"vif7.0": 0, "vif1.0": 0})
     guest.send(frame(b"held"))
     output.release(end_epoch(output, held=1))
     assert next_text(client) == b"held"

@@ -39,7 +39,7 @@ class Guest:
         index = tc.index_of(name)
         assert index is not None
         tap = tc.create_tap(index)
-        self.netbuf.add(name, tap.fd)
+        self.netbuf.add(name, tap.fd, 0)
         tc.set_redirect(index, tap.index)
         return tap
 

@@ -331,7 +331,7 @@ def test_concurrent_syncs_share_receive_buffer_in_order(lab: SecondaryLab) -> No
 
 def test_replicas_exceeding_memory_are_refused_but_old_guest_by_term(lab: SecondaryLab) -> None:
     """The old primary of a promoted guest must be refused by its term, however little memory there is."""
-    lab.secondary.service._admission._max_pages = INFO.ram_pages * 3 // 2
+    lab.secondary.service._admission._memory = INFO.ram_pages * 4096 * 3 // 2
     first = lab.engine().protect()
     refused = lab.engine(session=17, info=OTHER).wait(m.Refused)
     assert refused.code == "memory"

@@ -18,7 +18,7 @@ from tests.support.processes import until
 from tests.support.rigs.switchover import NAME, UUID, Host, two_hosts
 
 NEXT = Path(__file__).parents[2] / "support" / "next_version"
-NEWEST = versions.SUPPORTED.newest
+OLDEST, NEWEST = versions.SUPPORTED
 DISK = 2 << 20  # bytes
 
 pytestmark = pytest.mark.slow
@@ -78,7 +78,7 @@ def test_one_shot_and_supervisor_connections_of_the_next_version_fall_back(
             until(lambda: link.send(EngineLost(UUID, GuestCondition.RELEASED, "test")), "a connection")
             until(lambda: EngineLostAck(session) in link.receive(), "the reply to a message that was sent once")
 
-        monkeypatch.setattr(versions, "SUPPORTED", VersionRange(NEWEST - 2, NEWEST - 1))
+        monkeypatch.setattr(versions, "SUPPORTED", VersionRange(OLDEST - 2, OLDEST - 1))
         with (
             one_shot_client.connect(context, endpoint, keys, 60) as connection,
             pytest.raises(versions.IncompatibleVersionError, match="Upgrade checkpointd on this host"),

@@ -30,8 +30,7 @@ from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
-from tests.support import ROOT
-from tests.support.chaos.operators.machines import BOX, BRIDGE, PROGRAM, Machine, create_bridge, run
+from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, Machine, create_bridge, parse_in_box, run
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.processes import command_line, until
 
@@ -42,6 +41,7 @@ if TYPE_CHECKING:
 
 HOSTS = ("alpha", "beta", "gamma")
 GUESTS = 6
+COLO_GUESTS = (3, 4)  # their numbers; the others are in Remus mode
 FIRST_PORT = 47001  # of the guests
 ROUND = 25  # faults between two checks that all guests become protected
 SETTLE_LIMIT = 240.0  # s for that; several of the agent's longest timeouts
@@ -51,7 +51,6 @@ SHORTEST, LONGEST = 0.2, 7.0  # s that a fault lasts: less and more than every h
 END = "/campaign/end"  # a key whose change ends the replay of etcd's history
 STATE_SIZE = "512m"  # of a host's state directory; an undo log needs ample free space
 NOWHERE = "02:00:00:00:ff:ff"  # frames to this address are lost without an error
-INSIDE = "--inside"
 
 
 def log_line(text: str) -> None:
@@ -125,7 +124,7 @@ class Cluster(Closing):
         names = ("--name", name, "--uuid", uuid, "--namespace", host.name, "--listen", f"0.0.0.0:{port}")
         process = host.start(name, "guest", *names, "--memory", "4MiB", "--disk", "2MiB")
         until(lambda: " runs: " in process.text(), f"the start of {name}")
-        self.run(host, "protect", name)
+        self.run(host, "protect", name, "--mode", "colo" if number in COLO_GUESTS else "remus")
         addresses = {each.name: (each.client_address, port) for each in self.hosts}
         return Guest(name, uuid, stack.enter_context(DurabilityClient(addresses)))
 
@@ -411,21 +410,16 @@ def campaign(directory: Path, seed: int, count: int) -> dict[str, Any]:
         }
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.cluster", description=__doc__)
     parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
     parser.add_argument("--faults", type=int, default=ROUND)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
-    options = parser.parse_args(arguments)
-    if not options.inside:
-        command = [*BOX, sys.executable, "-m", "tests.support.chaos.cluster", INSIDE, *arguments]
-        path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
-        return subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode
+    options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
     sys.stdout.write(json.dumps(campaign(options.directory, options.seed, options.faults)) + "\n")
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

@@ -86,9 +86,9 @@ def run_plan(plan: Plan, directory: Path) -> Report:
     installation = Installation(directory, seed=plan.seed, engine_restart_timeout=restart)
     try:
         if plan.phase is Phase.FAILOVER:
-            _FailoverScenario(plan, installation, report).run()
+            FailoverScenario(plan, installation, report).run()
         else:
-            _EpochScenario(plan, installation, report).run()
+            EpochScenario(plan, installation, report).run()
     except _TooEarlyError:  # nothing was killed or checked yet
         installation.close()
         shutil.rmtree(directory)
@@ -102,7 +102,7 @@ def run_plan(plan: Plan, directory: Path) -> Report:
     return report
 
 
-class _Scenario:
+class Scenario:
     """Kills and outcome checks that both kinds of plan share."""
 
     def __init__(self, plan: Plan, installation: Installation, report: Report) -> None:
@@ -165,10 +165,13 @@ class _Scenario:
         self.check(self.on.clients.no_replies_for(SETTLED), "a lost guest has replied")
         self.check(not self.on.hosts(), f"a guest runs in {self.on.hosts()}")
         self.report.violations += self.on.clients.abort()
-        ran_in = [namespace for namespace, _ in zip(("primary", "secondary"), self.on.logs(), strict=False)]
-        if ran_in == ["primary"]:
+        if len(self.on.logs()) == 1:
             self.report.violations += self.on.prove_secondary_disk()
-        self._check_replies_and_disk(ran_in[-1])
+        self._check_replies_and_disk(self.surviving_disk())
+
+    def surviving_disk(self) -> str:
+        """Return the namespace whose disk must have every saved value: the one in which the guest has run last."""
+        return ("primary", "secondary")[len(self.on.logs()) - 1]
 
     def expect_protected(self, since: int, forbidden: tuple[str, ...] = FAILOVER_STATES) -> None:
         """Check that the guest is protected again, and that the secondary was never in a `forbidden` state."""
@@ -198,7 +201,7 @@ class _Scenario:
         self.report.violations += self.on.clients.booted()
 
 
-class _EpochScenario(_Scenario):
+class EpochScenario(Scenario):
     """A kill during an epoch or a sync."""
 
     def run(self) -> None:
@@ -309,7 +312,7 @@ class _EpochScenario(_Scenario):
         self.expect_protected(0)
 
 
-class _FailoverScenario(_Scenario):
+class FailoverScenario(Scenario):
     """A kill or a stall during a failover."""
 
     def run(self) -> None:

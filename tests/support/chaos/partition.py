@@ -8,18 +8,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import random
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tests.support import ROOT
 from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment
-from tests.support.chaos.operators.machines import BOX
+from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.processes import until
 from tests.support.rigs.bmc import Bmc
 
@@ -27,7 +24,6 @@ if TYPE_CHECKING:
     from tests.support.chaos.operators.deployment import Guest, GuestProcess
     from tests.support.chaos.operators.machines import Machine
 
-INSIDE = "--inside"
 SCENARIOS = ("plug", "freeze", "link", "switch")
 REPAIR = 60.0  # s until protection is restored
 BMC_OUTAGE = 5.0  # s at most for which the BMCs still fail once both hosts try to fence
@@ -121,19 +117,14 @@ class PartitionedPair(Deployment):
             bmc.close()
 
 
-def main(arguments: list[str]) -> int:
+def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.partition", description=__doc__)
     parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
     parser.add_argument("scenario", choices=SCENARIOS)
     parser.add_argument("--delay", type=float, default=10.0, help="--fence-delay in seconds")
     parser.add_argument("--times", type=int, default=1)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
-    options = parser.parse_args(arguments)
-    if not options.inside:
-        command = [*BOX, sys.executable, "-m", "tests.support.chaos.partition", INSIDE, *arguments]
-        path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
-        return subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode
+    options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
     with PartitionedPair(options.directory, options.seed, options.delay) as hosts:
         results = [hosts.run(options.scenario) for _ in range(options.times)]
@@ -144,4 +135,4 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

@@ -1,9 +1,10 @@
 """A model of repeated power cuts under a real DiskStore.
 
 A PowerCutScenario runs one guest's disks through many runs of the store. In each run the store recovers the previous
-run's state, and continues with random epochs, resyncs, rollbacks and failovers. At a random write or sync, the power is
-cut or only the process is killed. A power cut keeps or loses each unsynced sector at random. The scenario independently
-tracks the contents of the guest's disks at each epoch, and what the store has guaranteed.
+run's state, and continues with random epochs, resyncs, rollbacks and failovers, some of which merge a disk overlay. At
+a random write or sync, the power is cut or only the process is killed. A power cut keeps or loses each unsynced sector
+at random. The scenario independently tracks the contents of the guest's disks at each epoch, and what the store has
+guaranteed.
 
 Whenever the store recovers an interrupted resync, the scenario checks the resume point against the volumes, and rolls
 back a clone of the files to check the undo log.
@@ -16,11 +17,13 @@ import os
 import struct
 from collections import Counter
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from checkpointd.block.superblock import AREAS, BLOCK, DiskState, EpochId, UndoState
+from checkpointd.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskFailedError, DiskStore, JournalFullError, TooLargeError, Write
 from checkpointd.wire.resync_state import ResumePoint, Span
 
@@ -41,6 +44,7 @@ SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, **DISKS}
 REGIONS = [(disk, at) for disk, size in DISKS.items() for at in range(0, size, SECTOR)]
 RUNS = 10  # per scenario
 KILLS = 0.5  # share of runs that end with a kill instead of a power cut
+MERGES = 0.25  # share of runs with consistent disks that end with the merge of a disk overlay
 ERRORS = (errno.EIO, errno.ENOSPC)
 
 Contents: TypeAlias = dict[str, bytearray]
@@ -192,6 +196,23 @@ class Guarantee(NamedTuple):
     bootable: bool = False  # if inconsistent: there is an undo log, or the store reports that it has overflowed
 
 
+@dataclass
+class Merge:
+    """A merge of a disk overlay."""
+
+    epoch: EpochId  # which the journal names before and after it
+    stages: list[dict[str, bytes]]  # the contents that may be recovered: before the merge, and after each layer
+    recorded: int  # number of actions before the merged regions were recorded
+    completed: int | None = None  # number of actions before the merge returned
+
+    def cut(self, at: int) -> Merge:
+        """Return the merge with the stages that a power cut after `at` actions may leave."""
+        completed = self.completed is not None and at >= self.completed
+        return replace(
+            self, stages=self.stages[-1:] if completed else self.stages if at > self.recorded else self.stages[:1]
+        )
+
+
 class DiskGuaranteeError(AssertionError):
     """The recovered disks violate the store's guarantees."""
 
@@ -224,6 +245,9 @@ class PowerCutScenario:
         self.seen: Counter[tuple[DiskState, bool]] = Counter()
         self.undone: Counter[UndoState] = Counter()  # how often it recovered a resync with each state of the undo log
         self.resumed = 0  # resyncs that continued at a resume point
+        self.merges: Counter[int] = Counter()  # how often it recovered an interrupted merge with so many layers applied
+        self._merge: Merge | None = None  # the one that has ended this run
+        self._earlier_merge: Merge | None = None  # the last one before this run
         self._stamp = 0
         self._written = dict.fromkeys(REGIONS, 1)  # the write log: its last epoch that wrote to each region
         self._open = 2  # the write log's open epoch
@@ -256,6 +280,10 @@ class PowerCutScenario:
             )
             if at >= self.guarantees[1].at:  # only after the store has recovered the disks
                 untouched = self._first_write is None or at <= self._first_write
+                if self._merge:
+                    self._earlier_merge = self._merge.cut(at)
+                elif self._earlier_merge and self._recovered_merge:
+                    self._earlier_merge.stages = [self.was[self._earlier_merge.epoch]]
             if self.rng.random() < KILLS:
                 self.log.kill(at)
             else:
@@ -273,6 +301,7 @@ class PowerCutScenario:
     def _run_store(self, files: dict[str, LoggedFile], guarantee: Guarantee, *, untouched: bool) -> None:
         """Recover the disks, check them, and perform some random steps."""
         self.volumes = {disk: files[disk] for disk in DISKS}
+        self._merge, self._recovered_merge = None, False
         self._resynced = False  # the store has received what it lost at the end of the previous run
         self.log.errors = 0.0
         if not untouched:  # this host is the former primary now
@@ -297,6 +326,9 @@ class PowerCutScenario:
             for _ in range(self.rng.choice((0, 2, 6, 12))):
                 with suppress(DiskFailedError, OSError):  # OSError: the guest's own write
                     self._step()
+            if self.store.state is DiskState.CONSISTENT and self.rng.random() < MERGES:
+                with suppress(DiskFailedError, OSError):
+                    self._fail_over_to_secondary_vm()
 
     def _check(self, guarantee: Guarantee, *, untouched: bool) -> None:
         """Check the recovered state against the guarantee."""
@@ -312,6 +344,13 @@ class PowerCutScenario:
             raise DiskGuaranteeError("wrote to foreign volumes, or to volumes on which a guest has run")
         if store.state is DiskState.CONSISTENT and store.synced < guarantee.least:
             raise DiskGuaranteeError(f"{store.synced}, and {guarantee.least} was synced")
+        merge = self._earlier_merge
+        if store.state is DiskState.CONSISTENT and merge and merge.epoch == store.synced:
+            found = self._contents(self.volumes)
+            if found not in merge.stages:
+                raise DiskGuaranteeError(f"not epoch {store.synced} with whole layers of its recorded overlay")
+            self.merges[merge.stages.index(found)] += len(merge.stages) > 1
+            self.was[store.synced], self._recovered_merge = found, True  # the next resync covers the merged regions
         if store.state is DiskState.CONSISTENT and self._contents(self.volumes) != self.was[store.synced]:
             raise DiskGuaranteeError(f"not epoch {store.synced}")
 
@@ -385,6 +424,38 @@ class PowerCutScenario:
     def _hand_over(self) -> None:
         self._call(self.store.hand_over, DiskState.IN_USE)
         self._handed_over = True
+
+    def _fail_over_to_secondary_vm(self) -> None:
+        """Write to an overlay, sometimes more than the journal holds, and merge it. Errors are retried twice."""
+        store, overlay = self.store, self.store.overlay()
+        before = self.was[store.committed]
+        expected = {disk: bytearray(content) for disk, content in before.items()}
+        overlay.unblock()
+        for _ in range(self.rng.randrange(12)):
+            write = self._random_write(expected)
+            overlay.write(write.disk, write.offset, write.length, None if write.data is None else bytes(write.data))
+        if {disk: overlay.read(disk, 0, size) for disk, size in DISKS.items()} != expected:
+            raise DiskGuaranteeError(f"the overlay is not epoch {store.committed} with the secondary VM's writes")
+
+        def will_merge(layers: list[WriteSet]) -> None:
+            if self._merge is None:
+                stages = [before]
+                for layer in layers:
+                    stages.append({disk: bytes(layer.overlaid(disk, content)) for disk, content in stages[-1].items()})
+                self._merge = Merge(store.synced, stages, len(self.log.actions))
+
+        merge = partial(self._call, partial(store.merge, overlay, will_merge), DiskState.CONSISTENT)
+        for _ in range(2):
+            with suppress(DiskFailedError):
+                merge()
+        merge()
+        if self._contents(self.volumes) != expected:
+            raise DiskGuaranteeError("the volumes differ from the secondary VM's disks")
+        if self._merge:
+            self._merge.completed = len(self.log.actions)
+        self._hand_over()
+        for _ in range(self.rng.choice((0, 20))):  # the promoted guest may write
+            self._step()
 
     def _roll_back(self) -> None:
         """Recover the volumes as a forced failover does."""
@@ -480,11 +551,17 @@ class PowerCutScenario:
     def _writes(self) -> Iterator[Write]:
         """Make the guest write to its disks, and yield the writes."""
         for _ in range(self.rng.randrange(5)):
-            disk = self.rng.choice([*DISKS])
-            length = self.rng.randint(1, 6) * SECTOR
-            offset = self.rng.randrange(0, DISKS[disk] - length + 1, SECTOR)
-            self._stamp += 1
-            data = struct.pack("<Q", self._stamp) * (length // 8) if self.rng.random() < 0.8 else None
-            self.disks[disk][offset : offset + length] = data or bytes(length)
-            self._written.update({(disk, at): self._open for at in range(offset, offset + length, SECTOR)})
-            yield Write(disk, offset, length, data)
+            write = self._random_write(self.disks)
+            sectors = range(write.offset, write.offset + write.length, SECTOR)
+            self._written.update({(write.disk, at): self._open for at in sectors})
+            yield write
+
+    def _random_write(self, disks: Contents) -> Write:
+        """Apply a random write to these disks, and return it."""
+        disk = self.rng.choice([*DISKS])
+        length = self.rng.randint(1, 6) * SECTOR
+        offset = self.rng.randrange(0, DISKS[disk] - length + 1, SECTOR)
+        self._stamp += 1
+        data = struct.pack("<Q", self._stamp) * (length // 8) if self.rng.random() < 0.8 else None
+        disks[disk][offset : offset + length] = data or bytes(length)
+        return Write(disk, offset, length, data)

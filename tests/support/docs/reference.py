@@ -85,6 +85,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Daemon": (registry.DaemonEntry, daemons.DaemonStatus),
     "Guest, in both roles": (status.GuestStatus,),
     "Guest on its primary": (status.PrimaryStatus,),
+    "`colo` on the primary": (status.ColoStatus,),
     "`disks` on the primary": (status.PrimaryDiskStatus,),
     "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),
     "Guest on its secondary": (status.ReplicaStatus,),
@@ -173,14 +174,15 @@ def example() -> str:
         for name, setting in options.rows(cls).items():
             if name not in ("guest", "domid", "uuid", "config"):  # these belong on the command line
                 text = textwrap.wrap(setting.help, 116, break_on_hyphens=False)
-                lines += [*(f"# {line}" for line in text), f"#{options.name_of(name)} = {toml(setting)}"]
+                lines += [*(f"# {line}" for line in text), f"#{options.name_of(name)} = {toml(name, setting)}"]
     return "\n".join(lines) + "\n"
 
 
-def toml(setting: Setting) -> str:
+def toml(name: str, setting: Setting) -> str:
     if setting.kind.toml is bool:
         return "true" if setting.default == "yes" else "false"
-    return setting.default if setting.kind.toml is int else f'"{setting.default or setting.kind.metavar}"'
+    placeholder = name.upper() if "|" in setting.kind.metavar else setting.kind.metavar
+    return setting.default if setting.kind.toml is int else f'"{setting.default or placeholder}"'
 
 
 def metrics() -> Iterator[str]:

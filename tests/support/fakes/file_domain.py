@@ -137,7 +137,7 @@ def engine(directory: Path, run_dir: Path, timeout: float) -> None:
                     reply("ok")
                 case ["output", name]:  # redirect what the guest sends on this interface through the engine
                     path = state.path_of(run_dir, DOMID)
-                    output = NetworkOutput([name], path, OUTPUT_LIMIT, uuid=UUID, domid=DOMID, name="shop")
+                    output = NetworkOutput({name: 0}, path, OUTPUT_LIMIT, uuid=UUID, domid=DOMID, name="shop")
                     reply("redirected")
                 case ["plug"]:
                     output.plug()

@@ -81,10 +81,11 @@ class Follower:
 
 
 class Console(Follower):
-    """A guest's console on its current or future host. libxl names an incoming domain NAME--incoming."""
+    """A guest's console on its current or future host. The log keeps the name that its domain had at first."""
 
     def __init__(self, machine: Machine, guest: str) -> None:
-        super().__init__(machine, *(f"{CONSOLES}/guest-{guest}{suffix}.log" for suffix in ("", "--incoming")))
+        suffixes = ("", "--incoming", "--secondary-vm")
+        super().__init__(machine, *(f"{CONSOLES}/guest-{guest}{suffix}.log" for suffix in suffixes))
 
     @property
     def ticks(self) -> list[tuple[float, Tick]]:

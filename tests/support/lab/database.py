@@ -1,4 +1,4 @@
-"""A Debian guest with PostgreSQL on a replicated disk.
+"""A Debian guest with PostgreSQL on a replicated disk, and nginx.
 
 Its file system is built on this machine and cached in the lab's directory. A test attaches a copy to host a as a second
 drive, and an empty drive of the same size to host b, so that no emulated processor has to copy it.
@@ -16,10 +16,12 @@ from tests.support.lab.guests import ADDRESS, DISK, MAC, TSC, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, LabError, Place, digest
 from tests.support.lab.requirements import run
+from tests.support.lab.rig import FAILOVER_LIMIT, Rig, RunningGuest
+from tests.support.processes import TIMEOUT, until
 
 FILES = ROOT / "tests/system/xen/database"
 SUITE = "bookworm"
-PACKAGES = "postgresql-15,busybox-static"
+PACKAGES = "postgresql-15,nginx-light,busybox-static"
 # Omitted to shorten the initial sync. PostgreSQL works without LLVM, its query compiler.
 LEFT_OUT = (
     "/usr/share/doc/*",
@@ -39,7 +41,7 @@ UNPLUGGED = 60  # s; dom0 detaches a drive in milliseconds on real hosts
 
 
 class DatabaseGuest(Guest):
-    """PostgreSQL listens on ADDRESS, without authentication."""
+    """PostgreSQL and nginx listen on ADDRESS, without authentication."""
 
     def config(self) -> str:
         return f"""
@@ -115,3 +117,16 @@ def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
         if host.record:
             host.monitor(f"device_del {name}")
             host.ssh(f"while [ -b {DRIVE} ]; do sleep 0.2; done", timeout=UNPLUGGED)
+
+
+def boot(rig: Rig, host: Machine) -> RunningGuest:
+    """Boot the guest from its disk on this host. The database must find a clean shutdown."""
+    running = rig.create(DATABASE, ticks=0, host=host)
+    running.console.wait_for("database system is ready to accept connections", BOOTED)
+    assert "database system was shut down at" in running.console.text, running.console.text
+    return running
+
+
+def shut_down(rig: Rig, host: Machine) -> None:
+    host.ssh(f"xl shutdown -w {DATABASE.name}", timeout=FAILOVER_LIMIT)
+    until(lambda: not rig.state(host, DATABASE.name), "xl has not destroyed the domain", TIMEOUT)

@@ -92,6 +92,7 @@ class Guest:
     native_tsc: bool = True  # see TSC; otherwise Xen's default
     network: bool = False
     service: bool = False  # with a network: serves a counter and sends beacons (serve.c)
+    beacons: bool = True  # of the service
     dhcp: bool = False  # with a network: the address comes from a DHCP server on the bridge `guests`
     disk: bool = False
     writable: bool = False  # the disk is attached writable, though the guest does not write to it
@@ -136,7 +137,7 @@ class Guest:
         if self.network:
             line += f" address={'dhcp' if self.dhcp else f'{ADDRESS}/24'} echo={ECHO_PORT}"
         if self.service:
-            line += f" serve={SERVICE_PORT}"
+            line += f" serve={SERVICE_PORT}" + ("" if self.beacons else " beacons=0")
         if self.disk:
             line += f" disk={DISK} persistent={int(self.persistent_grants)}"
         if self.store:

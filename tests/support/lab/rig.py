@@ -38,13 +38,19 @@ RELAXED_TIMEOUTS = {
     "stall-timeout": "10m",
     "heartbeat": "500ms",  # twenty per second would use a tenth of an emulated processor on each host
 }
+COLO_INTERVAL = 10  # s that a frame may wait; the maximum, because a rollback takes seconds under emulation
+# Options of a primary in COLO mode that takes no periodic checkpoints during a test.
+COLO = (
+    *("--mode", "colo", "--max-interval", "10m", "--ack-timeout", "10m", "--stall-timeout", "20m"),
+    *("--heartbeat", "1s", "--delta-cache", "8MiB"),  # less work for dom0, whose processor also runs the guest
+)
 CHECK_LIMIT = 300.0  # s; `check` takes a second on real hosts
 STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of the guest's writes
 REBOOT_LIMIT = 900.0  # s from a reboot until the guest is up and protected again
 EPOCH_MEMORY = "256MiB"  # dom0 has 1 GiB, which includes the replica
 # s after which a failover would have happened: several heartbeat timeouts, plus fencing.
 NO_FAILOVER_WAIT = 45.0
-STATUS_EVERY = 3.0  # s between two status polls inside dom0; each costs the daemon a second
+STATUS_EVERY = 6.0  # s between two status polls inside dom0; each costs the daemon a second
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,13 +196,19 @@ class Rig(Closing):
         assert result.code == 0, f"{result.out}{result.err}"
 
     def protected(
-        self, running: RunningGuest, daemon: Daemon, *, epochs: int = 3, limit: float = PROTECT_LIMIT
+        self,
+        running: RunningGuest,
+        daemon: Daemon,
+        *,
+        epochs: int = 3,
+        limit: float = PROTECT_LIMIT,
+        colo: bool = False,
     ) -> dict[str, Any]:
         """Wait until the guest is protected and epoch `epochs` is acknowledged, and return the primary's status. Raises
-        LabError if the daemon exits.
+        LabError if the daemon exits. `colo`: also wait until COLO is the mode in effect.
         """
         # One process polls inside dom0, because starting one per poll takes seconds under emulation.
-        script = _WAIT_PROTECTED.format(epochs=epochs, limit=limit, every=STATUS_EVERY, pid=daemon.pid)
+        script = _WAIT_PROTECTED.format(epochs=epochs, limit=limit, every=STATUS_EVERY, pid=daemon.pid, colo=colo)
         result = self.a.ssh(f"{VENV}/bin/python -c {shlex.quote(script)}", timeout=limit + 120, check=False)
         if result.code:
             raise LabError(f"not protected: {result.out}{result.err}\n{daemon.read_log()[-4000:]}")
@@ -337,7 +349,8 @@ while time.monotonic() < deadline:
         for entry in registry.running(pathlib.Path("/run/checkpointd")):
             if entry.pid == {pid}:
                 status = send_command(entry, "status")
-                if status["state"] == "protected" and (status["acked_epoch"] or 0) >= {epochs}:
+                in_mode = not {colo} or status["colo"]["mode"] == "colo"
+                if in_mode and status["state"] == "protected" and (status["acked_epoch"] or 0) >= {epochs}:
                     print(json.dumps(status))
                     sys.exit(0)
     except CheckpointdError as error:  # busy

@@ -29,6 +29,7 @@ class Reply:
 
     request: bytes  # "ID SEQ"
     step: int
+    last_field: bytes = b""  # of a reply to `random`: the number that was drawn
 
 
 class RecordingTransport:
@@ -50,7 +51,7 @@ class RecordingTransport:
         if data is not None:
             client, sequence, step, *_ = data.split(b" ", 3)
             with self._changed:
-                self.seen.append(Reply(client + b" " + sequence, int(step)))
+                self.seen.append(Reply(client + b" " + sequence, int(step), data.rpartition(b" ")[2]))
                 self._changed.notify_all()
         return data
 
@@ -73,11 +74,11 @@ class RecordingTransport:
 class Clients:
     """Concurrent clients that generate load from start() until finish() or abort()."""
 
-    def __init__(self, address: str, number: int, seed: int, *, disk: bool = False) -> None:
-        """`disk`: the clients also save keys to the guest's disk."""
+    def __init__(self, address: str, number: int, seed: int, *, disk: bool = False, diverging: float = 0.0) -> None:
+        """`disk`: the clients also save keys to the guest's disk. `diverging`: see KvLoad."""
         self._transports = [RecordingTransport(address) for _ in range(number)]
         self._loads = [
-            KvLoad(transport, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk)
+            KvLoad(transport, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk, diverging=diverging)
             for n, transport in enumerate(self._transports)
         ]
         self._running = False
@@ -166,10 +167,18 @@ def unexplained_replies(seen: Iterable[Reply], history: Mapping[int, bytes]) -> 
         client, sequence, verb, *_ = [*data.split(b" "), b"", b"", b""]
         if verb == b"save":
             saves.setdefault(client + b" " + sequence, step)
+
+    def is_explained(reply: Reply) -> bool:
+        consumed = history.get(reply.step, b"")
+        if consumed == ON_DISK:
+            return saves.get(reply.request, reply.step) < reply.step
+        if consumed.startswith(reply.request + b" random "):
+            return consumed.endswith(b" " + reply.last_field)
+        return consumed.startswith(reply.request + b" ")
+
     return [
         f"step {reply.step} answered {reply.request.decode()}, but it consumed "
-        f"{history.get(reply.step, b'nothing').decode(errors='replace')[:40]!r}"
+        f"{history.get(reply.step, b'nothing').decode(errors='replace')[:60]!r}"
         for reply in seen
-        if not history.get(reply.step, b"").startswith(reply.request + b" ")
-        and not (history.get(reply.step) == ON_DISK and saves.get(reply.request, reply.step) < reply.step)
+        if not is_explained(reply)
     ]

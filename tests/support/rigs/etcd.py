@@ -33,12 +33,13 @@ def write_bundle(directory: Path, authority: certificates.Credential, address: s
 def etcd_cluster(
     directory: Path, members: int = 1, tls: bool = False, options: Sequence[str] = ()
 ) -> Iterator[EtcdCluster]:
-    """Run etcd on the loopback address."""
+    """Run etcd on the loopback address. Removes `directory` afterwards, because each member preallocates 128 MB."""
     bundle = write_bundle(directory / "bundle", certificates.create_authority()) if tls else None
     if members == 1:  # elects itself after one election timeout
         options = ("--heartbeat-interval=10", "--election-timeout=50", *options)
     with EtcdCluster(directory, [Member(f"etcd{n}", certificates=bundle) for n in range(members)], options) as cluster:
         yield cluster.start()
+    shutil.rmtree(directory)
 
 
 def client_of(cluster: EtcdCluster) -> etcd.EtcdClient:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
 from checkpointd.block.superblock import DiskState, UndoState, journal_of, read_superblock
-from checkpointd.demo.proof import ProofResult, input_logs, prove_guest, prove_image
+from checkpointd.demo.proof import ProofResult, pair_logs, prove_guest, prove_image
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -17,17 +17,9 @@ from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.util.errors import OwnershipError
+from checkpointd.util.proc import with_environment
 from tests.support.oracles.kv_history import Clients, read_input_logs, surviving_history, unexplained_replies
-from tests.support.processes import (
-    TIMEOUT,
-    WaitTimeoutError,
-    command_line,
-    send_signal,
-    state_of,
-    until,
-    wait_exited,
-    with_environment,
-)
+from tests.support.processes import TIMEOUT, WaitTimeoutError, command_line, send_signal, state_of, until, wait_exited
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -56,13 +48,16 @@ class FailoverEpochs:
 class Installation:
     """A guest, its clients, and the daemons that the test starts. close() stops them all."""
 
-    def __init__(self, directory: Path, *, seed: int, engine_restart_timeout: str = NEVER) -> None:
+    def __init__(
+        self, directory: Path, *, seed: int, engine_restart_timeout: str = NEVER, diverging: float = 0.0
+    ) -> None:
+        """`diverging`: see KvLoad."""
         self.rig = Rig(directory)
         self._engine_restart = engine_restart_timeout
         self._keep = directory / "keep"
         self.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(self._keep)
         self._address = f"127.0.0.1:{self.rig.udp_port()}"
-        self.clients = Clients(self._address, CLIENTS, seed, disk=True)
+        self.clients = Clients(self._address, CLIENTS, seed, disk=True, diverging=diverging)
         self.guest: Daemon | None = None
         self.secondary: Daemon | None = None
         self.primary: Daemon | None = None
@@ -70,8 +65,8 @@ class Installation:
 
     # ------------------------------------------------------------ processes
 
-    def start_guest(self, faults: str = "") -> Daemon:
-        self.guest = self.rig.guest(DOMID, *GUEST, "--listen", self._address, faults=faults)
+    def start_guest(self, *arguments: str, faults: str = "") -> Daemon:
+        self.guest = self.rig.guest(DOMID, *GUEST, "--listen", self._address, *arguments, faults=faults)
         self.rig.guest_is_up(self.guest)
         self.info = self.hypervisor("primary").find(domid=DOMID)
         return self.guest
@@ -158,7 +153,7 @@ class Installation:
 
     def logs(self) -> list[Path]:
         """Return the existing input logs, which make up the guest's history."""
-        return [path for path in input_logs(self.rig.run_dir, DOMID) if path.exists()]
+        return [path for path in pair_logs(self.rig.run_dir, DOMID) if path.exists()]
 
     # ------------------------------------------------------------ checks; each returns its violations
 

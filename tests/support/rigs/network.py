@@ -25,6 +25,7 @@ import pytest
 
 from checkpointd.util.closing import Closing
 from checkpointd.util.netlink import NetlinkSocket, attribute
+from tests.support.processes import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -105,6 +106,12 @@ class Host(Closing):
     def ip(self, arguments: str) -> str:
         return self.run("ip", *arguments.split())
 
+    def wait_for(self, arguments: str, text: str) -> None:
+        """Wait until `ip` prints the text. The kernel activates links and IPv6 addresses in a work queue, which takes
+        seconds while other namespaces are being destroyed, and drops frames until then.
+        """
+        until(lambda: text in self.ip(arguments), f"`ip {arguments}` to print {text!r}")
+
     def tc(self, arguments: str) -> str:
         return self.run("tc", *arguments.split())
 
@@ -146,7 +153,8 @@ class Network(Closing):
             self.plug(self.client, "uplink", "eth0", CLIENT_MAC)
             for host, four, six in ((self.guest, GUEST, GUEST6), (self.client, CLIENT, CLIENT6)):
                 host.ip(f"address add {four}/24 dev eth0")
-                host.ip(f"address add {six}/64 dev eth0 nodad")  # usable immediately
+                host.ip(f"address add {six}/64 dev eth0 nodad")
+                host.wait_for("-6 route show table local", f"local {six} ")
             self._stack = stack.pop_all()
 
     def plug(self, host: Host, here: str, there: str, mac: str, *, bridged: bool = True) -> None:
@@ -156,6 +164,8 @@ class Network(Closing):
             self.dom0.ip(f"link set {here} master br0")
         self.dom0.ip(f"link set {here} up")
         host.ip(f"link set {there} up")
+        host.wait_for(f"link show {there}", "state UP")
+        self.dom0.wait_for(f"-details link show {here}", "state forwarding" if bridged else "state UP")
 
     def close(self) -> None:
         self._stack.close()

@@ -13,6 +13,7 @@ import threading
 import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.block.superblock import journal_of
@@ -46,7 +47,9 @@ from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.keys import KeyStore
+from checkpointd.wire.mirror_client import MirrorLink
 from checkpointd.wire.sockets import Endpoint, new_context
+from tests.support import DISK_JOURNAL
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
 
@@ -253,6 +256,7 @@ class Secondary:
                 "bulk_port": 0,
                 "peer_timeout": 1000 * MS,
                 "engine_restart_timeout": 0,
+                "disk_journal": DISK_JOURNAL,
                 "metrics": ListenAddress("127.0.0.1", 0),
                 **options,
             }
@@ -420,6 +424,7 @@ class Engine:
                     on_fatal=fatal,
                 ),
                 bulk=lambda control: self.gate,
+                mirror=partial(MirrorLink.connect, context, endpoint, own),
                 watch=ProcessFence,
                 metrics=self.metrics,
             )

@@ -38,6 +38,7 @@ from checkpointd.wire.frames import Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
+from tests.support import DISK_JOURNAL
 from tests.support.processes import until
 
 if TYPE_CHECKING:
@@ -143,6 +144,7 @@ class FakeHypervisor:
             ) -> DomainInfo:
                 if hypervisor.start_error is not None:
                     hypervisor.failed += 1
+                    self.discard()
                     raise hypervisor.start_error
                 memory = os.pread(fd, NR_PFNS * 4096, 0)
                 os.close(fd)
@@ -169,7 +171,7 @@ class SecondaryRig:
             control_port=0,
             bulk_port=0,
             keep_images=directory / "keep",
-            **{"peer_timeout": PEER_TIMEOUT_NS, "engine_restart_timeout": 0, **more},
+            **{"peer_timeout": PEER_TIMEOUT_NS, "engine_restart_timeout": 0, "disk_journal": DISK_JOURNAL, **more},
         )
         self.service = SecondaryService(
             options,

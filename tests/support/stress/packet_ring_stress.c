@@ -1,12 +1,15 @@
 /*
  * Stresses the packet ring with three threads, for a sanitizer: a guest that sends, an engine that closes and releases
- * epochs, and the network. Exits with 0 if each frame is transmitted in order, intact, and only after its release.
+ * epochs, and the network. The engine also replaces the mirror, and releases the frames that it finds there. Exits with
+ * 0 if each frame is transmitted in order, intact, and only after its release.
  */
 #include <pthread.h>
 #include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
+#include <unistd.h>
 
 #include "packet_ring.h"
 
@@ -25,6 +28,7 @@ struct sent {
 static struct ck_packet_ring_state state;
 static struct ck_packet_ring *ring;
 static uint64_t open_epoch = 1, acked, ended;
+static uint64_t vouched;    /* the frames with a lower number may be released */
 
 static void *guest(void *argument)
 {
@@ -37,7 +41,7 @@ static void *guest(void *argument)
 
         memcpy(room, &sent, sizeof sent);
         memset(room + sizeof sent, (uint8_t)number, bytes - sizeof sent);
-        if (ck_packet_ring_put(ring, bytes, (uint32_t)number))
+        if (ck_packet_ring_put(ring, bytes, (uint32_t)number, 0))
             number++;
         else
             sched_yield();
@@ -45,9 +49,30 @@ static void *guest(void *argument)
     return argument;
 }
 
+/* Release the frames up to the mirror's newest record. Every tenth call replaces the mirror. Returns its socket. */
+static int vouch(int mirror, uint64_t call)
+{
+    struct { struct ck_mirror_record record; struct sent sent; } message;
+    int ends[2];
+
+    while (recv(mirror, &message, sizeof message, MSG_DONTWAIT) == sizeof message) {
+        STORE(vouched, message.sent.number + 1);
+        ck_packet_ring_release_frames(&state, message.record.epoch, message.record.number);
+        ck_packet_ring_wake(ring);
+    }
+    if (call % 10 || socketpair(AF_UNIX, SOCK_SEQPACKET, 0, ends) != 0)
+        return mirror;
+    close(mirror);
+    ck_packet_ring_set_mirror(ring, ends[1]);
+    return ends[0];
+}
+
 static void *engine(void *argument)
 {
+    int mirror = -1;
+
     for (uint64_t i = 0; !LOAD(ended); i++) {
+        mirror = vouch(mirror, i);
         uint64_t closed = ck_packet_ring_close_epoch(&state);
 
         STORE(open_epoch, closed + 1);
@@ -81,7 +106,7 @@ static int network(void)
 
         if (sent->number != number || frame->source != number)
             return wrong("out of order", sent);
-        if (sent->epoch > LOAD(acked))
+        if (sent->epoch > LOAD(acked) && number >= LOAD(vouched))
             return wrong("left early", sent);
         for (uint32_t i = 0; i < frame->bytes - sizeof *sent; i++)
             if (rest[i] != (uint8_t)number)

@@ -17,12 +17,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.lab import requirements
-from tests.support.lab.database import BOOTED, DATABASE, DRIVE, SIZE, UUID, plugged_in
+from tests.support.lab.database import DRIVE, SIZE, UUID, boot, plugged_in, shut_down
 from tests.support.lab.machine import Machine
-from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
+from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig
 from tests.support.lab.switch import Wire
 from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books
-from tests.support.processes import TIMEOUT, until
 
 FULL_ROUNDS = 3  # power failures in a campaign
 BOOKINGS = 5  # per teller, before and after the power failure; each takes seconds under emulation
@@ -51,26 +50,18 @@ def test_database_failover_loses_no_committed_transaction(
         with Rig(hosts["a"], hosts["b"]) as rig, plugged_in(rig.a, drives[0]), plugged_in(rig.b, drives[1]):
             rig.assign(UUID, DRIVE, discard=iteration > 0)
             kill_to_commit, tellers = lose_host_a(rig, wire, choose.uniform(0, 2))
-            shut_down(rig)
+            shut_down(rig, rig.b)
             assert "recover" not in requirements.run("e2fsck", "-f", "-n", drives[1]), (
                 "the file system was not unmounted"
             )
             boot(rig, rig.b)
             wire.run(*PSQL, f"--command={CHECK}")
             check_books(wire, tellers)
-            shut_down(rig)  # the drive must be unused when it is detached
+            shut_down(rig, rig.b)  # the drive must be unused when it is detached
         longest, confirmed = max(longest, kill_to_commit), confirmed + sum(tellers)
     record_property("failovers", iteration + 1)
     record_property("confirmed_commits", confirmed)
     record_property("kill_to_commit_s_at_most", round(longest, 1))
-
-
-def boot(rig: Rig, host: Machine) -> RunningGuest:
-    """Boot the guest from its disk on this host. The database must find a clean shutdown."""
-    running = rig.create(DATABASE, ticks=0, host=host)
-    running.console.wait_for("database system is ready to accept connections", BOOTED)
-    assert "database system was shut down at" in running.console.text, running.console.text
-    return running
 
 
 def lose_host_a(rig: Rig, wire: Wire, delay: float) -> tuple[float, list[int]]:
@@ -97,8 +88,3 @@ def lose_host_a(rig: Rig, wire: Wire, delay: float) -> tuple[float, list[int]]:
     confirmed = [teller.confirmed for teller in tellers]
     check_books(wire, confirmed)
     return kill_to_commit, confirmed
-
-
-def shut_down(rig: Rig) -> None:
-    rig.b.ssh(f"xl shutdown -w {DATABASE.name}", timeout=FAILOVER_LIMIT)
-    until(lambda: not rig.state(rig.b, DATABASE.name), "xl has not destroyed the domain", TIMEOUT)

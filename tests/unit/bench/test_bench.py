@@ -101,9 +101,12 @@ def test_plain_copies_copy_the_requested_pages() -> None:
         assert (guest(40), guest(1), guest(5)) == (before[7], before[8], before[5])
 
 
-# The cluster's scenarios start dozens of processes even at their smallest size.
+# These scenarios start many processes even at their smallest size.
+EXPENSIVE = (*CLUSTER_NAMES, "colo", "compression", "full_sync", "many_guests", "protected_pause", "slowdown")
+
+
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.campaign] * (name in CLUSTER_NAMES)) for name in NAMES]
+    "name", [pytest.param(name, marks=[pytest.mark.campaign] * (name in EXPENSIVE)) for name in NAMES]
 )
 def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     if name == "network" and (why := skip_reason()):

@@ -23,8 +23,16 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestState, Health, summarize
-from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.status import (
+    ColoStatus,
+    GuestStatus,
+    PrimaryDiskStatus,
+    PrimaryStatus,
+    ReplicaStatus,
+    SecondaryVmStatus,
+)
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.primary.colo import problems as colo_problems
 from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
@@ -82,10 +90,21 @@ def primary(**fields: Any) -> PrimaryStatus:
     return PrimaryStatus(uuid=UUID, state="protected", since=0, **fields)
 
 
+VM_LOST = ReplicaStatus(
+    uuid=UUID,
+    state="peer-lost",
+    since=0,
+    secondary_vm=SecondaryVmStatus(state="failed", lost=Problem("secondary-vm-lost", "It has ended.")),
+)
+
 CASES: dict[str, tuple[ClusterSummary, str]] = {
     "standby's agent is down": (summary(beta=None), "unprotected agent-unreachable"),
     "owner's agent is down": (summary(None), "unprotected agent-unreachable"),
     "owner is lost": (summary(None, replica(ReplicaState.PEER_LOST)), "switching failing-over"),
+    "owner and secondary VM are lost": (
+        summary(None, replica(ReplicaState.PEER_LOST), statuses=(VM_LOST,)),
+        "blocked secondary-vm-lost",
+    ),
     "owner and etcd are lost": (summary(None, replica(ReplicaState.PEER_LOST), etcd=NO_QUORUM), "blocked no-quorum"),
     "owner is lost, frozen": (summary(None, replica(ReplicaState.CLAIMED), frozen=FULL), "blocked cluster-frozen"),
     "owner is lost, stale replica": (summary(None, replica(ReplicaState.PEER_LOST, 1)), "blocked owner-unreachable"),
@@ -110,6 +129,11 @@ CASES: dict[str, tuple[ClusterSummary, str]] = {
     "first readiness check": (
         summary(statuses=(ReplicaStatus(uuid=UUID, state="standby", since=0, not_ready=CHECK_PENDING),)),
         "syncing copying",
+    ),
+    "secondary VM is lost": (summary(statuses=(primary(not_ready=colo_problems.VM_LOST),)), "unprotected colo-vm-lost"),
+    "secondary VM and guest are lost": (
+        summary(GuestReport(), replica(ReplicaState.CLAIMING), statuses=(VM_LOST,)),
+        "blocked secondary-vm-lost",
     ),
     "failover would fail": (
         summary(statuses=(ReplicaStatus(uuid=UUID, state="standby", since=0, not_ready=FULL),)),
@@ -200,3 +224,19 @@ def test_page_before_sync_has_started_shows_no_progress() -> None:
     status = replace(primary(ram_pages=1000, disks=PrimaryDiskStatus(bytes=100)), state="connecting")
     cluster = summary(engine(EngineState.SYNCING), statuses=(status,))
     assert cluster_status.page(cluster)[2].endswith("Copying to beta.")
+
+
+def test_page_with_colo_guest_shows_mode_and_no_lag_behind_a_vouching_vm() -> None:
+    colo = ColoStatus(mode="colo", released_by_comparison=99, released_by_checkpoint=1)
+    vouching = ReplicaStatus(uuid=UUID, state="standby", since=0, copy_to_promote="secondary-vm")
+    assert cluster_status.page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), vouching)))[1:] == [
+        "GUEST  STATE      HOST   STANDBY  LAG  MODE  COMPARED  DETAIL",
+        "web    protected  alpha  beta     -    colo  99%",
+    ]
+
+
+def test_guest_that_has_fallen_back_to_remus_is_protected_and_shows_why() -> None:
+    cluster = summary(statuses=(primary(colo=ColoStatus(reason=FULL)),))
+    assert cluster.protected
+    assert f"Remus is in effect. {FULL}" in " ".join(cluster_status.page(cluster))
+    assert "COMPARED" in " ".join(MemberStatus.of(cluster, HostOverview(daemons=()), ["web"]).page(0))

@@ -112,6 +112,35 @@ def test_auto_interval_without_exactly_one_target_is_rejected(targets: list[str]
             "--on-demand, --interval: --on-demand requires a fixed --interval, not auto",
         ),
         (
+            ["--mode", "colo", "--interval", "auto", "--max-overhead", "1%"],
+            "--mode, --interval: --mode colo requires a fixed --interval, which limits how long output waits",
+        ),
+        (
+            ["--mode", "colo", "--on-demand"],
+            "--mode, --on-demand: --mode colo already takes checkpoints on demand. Remove --on-demand",
+        ),
+        (
+            ["--mode", "colo", "--unsafe-output"],
+            "--mode, --unsafe-output: --mode colo cannot compare output that is not buffered",
+        ),
+        (
+            ["--mode", "colo", "--unsafe-disk"],
+            "--mode, --unsafe-disk: with --mode colo, both VMs would write to a disk that is not replicated",
+        ),
+        (
+            ["--mode", "colo", "--max-interval", "50ms"],
+            "--max-interval, --interval: --max-interval must not be less than --interval",
+        ),
+        (
+            ["--mode", "colo", "--max-interval", "30s"],
+            "--max-interval, --ack-timeout: --ack-timeout must be at least --max-interval. Increase it too",
+        ),
+        (
+            ["--mode", "colo", "--max-interval", "1m", "--ack-timeout", "1m"],
+            "--max-interval, --stall-timeout: --stall-timeout must be at least twice --max-interval. Increase it too",
+        ),
+        (["--on-demand", "--max-interval", "11s"], "--max-interval, --mode: more than 10s requires --mode colo"),
+        (
             ["--on-demand", "--interval", "2s"],
             "--max-interval, --interval: --max-interval must not be less than --interval",
         ),

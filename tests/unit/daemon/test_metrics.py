@@ -157,7 +157,7 @@ def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
             assert family.name.endswith(units.get(family.type, ("",))), family.name
             for sample in family.samples:
                 allowed = {"kind", "phase", "result", "event", "reason", "le", "version", "checkpointd_state"}
-                assert set(sample.labels) <= allowed | {"role", "domain", "uuid", "interface"}
+                assert set(sample.labels) <= allowed | {"role", "domain", "uuid", "interface", "by", "cause"}
 
 
 def test_shared_metric_has_the_same_meaning_in_both_roles(primary: PrimaryMetrics) -> None:

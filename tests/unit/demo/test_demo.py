@@ -31,7 +31,8 @@ def reported(**changes: Any) -> tuple[scenario.DemoResult, str]:
         "failover": 1.0,
         **changes,
     }
-    return scenario._report(lines.append, **facts), "\n".join(lines)
+    checks = scenario.Checks(facts.pop("reports"), facts.pop("verdict"), facts.pop("lost"))
+    return scenario._report(lines.append, checks=checks, **facts), "\n".join(lines)
 
 
 def test_report_without_violations_is_ok() -> None:

@@ -293,6 +293,9 @@ def test_bitmap_ranges_and_unions_match_set(given_bits: tuple[int, set[int]], da
     bits |= set(range(first, first + count))
     assert set(bitmap) == bits
     other = data.draw(st.sets(st.integers(0, size - 1)))
+    assert set(bitmap & bitmap_of(size, other)) == bits & other
+    assert set(bitmap - bitmap_of(size, other)) == bits - other
+    assert [bit for batch in bitmap.batches(7, first) for bit in batch] == sorted(b for b in bits if b >= first)
     bitmap.update(bitmap_of(size, other))
     assert set(bitmap) == bits | other
     bitmap.fill()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import select
+import socket
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from checkpointd.native.library import ffi, lib
+from checkpointd.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records, mirror_socket_pair
 from tests.support import ROOT
 
 MOST = 200  # maximum frame size in bytes
+INTERFACE = 3
 ROOMY = 1 << 20  # bytes; a limit that no test here reaches
 
 
@@ -37,7 +41,7 @@ class Ring:
 
     def put(self, data: bytes, source: int = 0) -> bool:
         ffi.memmove(lib.ck_packet_ring_reserve(self.ring), data, len(data))
-        return lib.ck_packet_ring_put(self.ring, len(data), source)
+        return lib.ck_packet_ring_put(self.ring, len(data), source, INTERFACE)
 
     def peek(self) -> bytes | None:
         frame = lib.ck_packet_ring_peek(self.ring)
@@ -52,6 +56,11 @@ class Ring:
     def all(self) -> list[bytes]:
         return list(iter(self.take, None))
 
+    def open_mirror(self) -> socket.socket:
+        reading, writing = mirror_socket_pair()
+        lib.ck_packet_ring_set_mirror(self.ring, writing.detach())
+        return reading
+
     def waits(self) -> bool:
         """Return whether the pending eventfd was signalled since the last call."""
         fd = lib.ck_packet_ring_pending_fd(self.ring)
@@ -59,6 +68,16 @@ class Ring:
         if ready:
             os.read(fd, 8)
         return ready
+
+
+def records(mirror: socket.socket) -> list[MirrorRecord]:
+    """Return the queued records of a mirror."""
+    found = []
+    with suppress(BlockingIOError):
+        while message := mirror.recv(MAX_RECORD):
+            (record,) = decode_records(message)
+            found.append(record)
+    return found
 
 
 @pytest.fixture
@@ -79,32 +98,43 @@ STEPS = st.one_of(
     st.tuples(st.just("put"), st.integers(0, MOST)),  # twice, to keep the ring mostly full
     st.tuples(st.just("take"), st.integers(1, 20)),
     st.tuples(st.just("release"), st.integers(-3, 1)),  # counted from the open epoch
+    st.tuples(st.sampled_from(("vouch", "vouch-previous", "vouch-next")), st.integers(0, 5)),
     st.tuples(st.sampled_from(("close", "plug", "unplug")), st.just(0)),
 )
 
 
 @given(limit=st.integers(0, 8 * MOST), steps=st.lists(STEPS, max_size=200))
 def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> None:
-    """The list has (epoch, frame) for each buffered frame, with epoch 0 for those sent while unplugged."""
-    ring, listed = Ring(limit), list[tuple[int, bytes]]()
+    """The list has (epoch, frame, number) for each buffered frame, with epoch 0 for those sent while unplugged."""
+    ring, listed = Ring(limit), list[tuple[int, bytes, int]]()
+    mirror, mirrored = ring.open_mirror(), list[MirrorRecord]()
+    newest = vouched = (0, 0)  # epoch and number
     plugged, epoch, released, dropped, left = False, 1, 0, 0, 0
     for number, (step, value) in enumerate(steps):
         match step:
             case "put":
                 frame = bytes([number % 256]) * value
-                fits = sum(ring_bytes(len(held)) for _, held in listed) + ring_bytes(value) <= limit
+                fits = sum(ring_bytes(len(held)) for _, held, _ in listed) + ring_bytes(value) <= limit
                 assert ring.put(frame) == fits
                 dropped += not fits
+                if fits and plugged:
+                    newest = (epoch, newest[1] + 1 if newest[0] == epoch else 1)
+                    mirrored.append(MirrorRecord(RecordKind.OUTPUT, INTERFACE, *newest, frame))
                 if fits:
-                    listed.append((epoch if plugged else 0, frame))
+                    listed.append((epoch, frame, newest[1]) if plugged else (0, frame, 0))
             case "take":
                 for _ in range(value):
-                    free = listed.pop(0)[1] if listed and listed[0][0] <= released else None
+                    is_vouched = bool(listed) and 0 < listed[0][0] == vouched[0] and listed[0][2] <= vouched[1]
+                    free = listed.pop(0)[1] if is_vouched or (listed and listed[0][0] <= released) else None
                     left += free is not None
                     assert ring.take() == free
             case "release":
                 lib.ck_packet_ring_release(ring.state, max(0, epoch + value))
                 released = max(released, min(epoch - 1, epoch + value))
+            case "vouch" | "vouch-previous" | "vouch-next":
+                named = (epoch + (step == "vouch-next") - (step == "vouch-previous"), value)
+                lib.ck_packet_ring_release_frames(ring.state, *named)
+                vouched = max(vouched, named) if named <= newest else vouched
             case "close":
                 assert lib.ck_packet_ring_close_epoch(ring.state) == epoch
                 plugged, epoch = True, epoch + 1
@@ -115,9 +145,71 @@ def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> No
                 lib.ck_packet_ring_unplug(ring.state)
                 plugged, released, epoch = False, epoch, epoch + 1
         assert ring.state.buffered_frames == len(listed)
-        assert ring.state.buffered_bytes == sum(ring_bytes(len(frame)) for _, frame in listed) <= limit
+        assert ring.state.buffered_bytes == sum(ring_bytes(len(frame)) for _, frame, _ in listed) <= limit
         assert (ring.state.dropped_frames, ring.state.released_frames) == (dropped, left)
     ffi.release(ring.ring)
+    with mirror:
+        assert records(mirror) == mirrored
+
+
+def test_release_frames_follows_earlier_epochs_and_spares_later_ones(make_ring: Callable[..., Ring]) -> None:
+    ring = make_ring()
+    lib.ck_packet_ring_plug(ring.state)
+    for texts in ((b"a",), (b"b", b"c", b"d"), (b"e",)):
+        for text in texts:
+            ring.put(text)
+        lib.ck_packet_ring_close_epoch(ring.state)
+    lib.ck_packet_ring_release_frames(ring.state, 2, 2)
+    assert ring.all() == []
+    lib.ck_packet_ring_release(ring.state, 1)
+    assert ring.all() == [b"a", b"b", b"c"]
+    lib.ck_packet_ring_release_frames(ring.state, 2, 2**64 - 1)
+    assert ring.all() == [b"d"]
+
+
+@pytest.mark.parametrize(("epoch", "count"), [(0, 1), (1, 2), (1, 2**24 + 1), (2, 1), (2**40 + 1, 1), (2**64 - 1, 1)])
+def test_release_frames_beyond_newest_frame_releases_nothing(
+    make_ring: Callable[..., Ring], epoch: int, count: int
+) -> None:
+    ring = make_ring()
+    lib.ck_packet_ring_plug(ring.state)
+    ring.put(b"first")
+    lib.ck_packet_ring_release_frames(ring.state, epoch, count)
+    assert ring.all() == []
+    lib.ck_packet_ring_release(ring.state, lib.ck_packet_ring_close_epoch(ring.state))
+    ring.put(b"second")
+    assert ring.all() == [b"first"]
+
+
+def test_mirror_full_socket_loses_records_but_no_frames(make_ring: Callable[..., Ring]) -> None:
+    ring = make_ring()
+    lib.ck_packet_ring_plug(ring.state)
+    reading, writing = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    writing.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # the kernel's minimum; the socket itself would block
+    reading.setblocking(False)
+    lib.ck_packet_ring_set_mirror(ring.ring, writing.detach())
+    with reading:
+        assert all(ring.put(b"frame") for _ in range(100))
+        assert 0 < len(records(reading)) < 100
+        ring.put(b"frame")
+        assert [record.number for record in records(reading)] == [101]
+
+
+def test_mirror_replaced_or_closed_gets_no_further_records(make_ring: Callable[..., Ring]) -> None:
+    ring = make_ring()
+    lib.ck_packet_ring_close_epoch(ring.state)
+    ring.open_mirror().close()
+    ring.put(b"lost")
+    with ring.open_mirror() as first, ring.open_mirror() as second:
+        lib.ck_packet_ring_mirror_input(ring.ring, 7, b"request", 7)
+        ring.put(b"response")
+        lib.ck_packet_ring_set_mirror(ring.ring, -1)
+        ring.put(b"unmirrored")
+        assert records(second) == [
+            MirrorRecord(RecordKind.INPUT, 7, 2, 0, b"request"),
+            MirrorRecord(RecordKind.OUTPUT, INTERFACE, 2, 2, b"response"),
+        ]
+        assert first.recv(1) == second.recv(1) == b""
 
 
 def test_ten_buffered_epochs_are_released_in_batches(make_ring: Callable[..., Ring]) -> None:

@@ -44,6 +44,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckReply, CheckRequest, FenceStatus
 from tests.support.fakes.scripts import script
+from tests.support.fakes.xl_configs import xl_config
 
 MIB, GIB = 1 << 20, 1 << 30
 CONFIG = PrimaryConfig(32 * MIB, 2, GIB, 256 * MIB, False, False, False, "standby:10946:10947", has_peer_fence=True)
@@ -134,6 +135,16 @@ def test_good_guest_and_hosts_pass_every_check() -> None:
         "peer loss",
         "clock",
     ]
+
+
+def test_colo_mode_is_refused_only_for_an_hvm_guest() -> None:
+    def facts(kind: str, *, colo: bool) -> Facts:
+        guest = replace(GUEST, info=replace(INFO, config={"xl": xl_config(kind)}))
+        return replace(with_config(colo=colo), domain=guest)
+
+    assert "device model" in is_refused(facts("hvm", colo=True), "COLO", UnsupportedGuestError).message
+    assert result_of(facts("pvh", colo=True), "COLO").verdict is Verdict.OK
+    assert exit_code(run_checks(facts("hvm", colo=False))) == 0
 
 
 def test_check_names_are_unique() -> None:
@@ -429,6 +440,18 @@ def test_peer_memory_too_small_for_xl_buffers_is_a_warning() -> None:
     assert result.verdict is Verdict.WARNING
     assert "320 MiB" in result.message
     assert XL_ROUNDS == feed.MAX_EPOCH_GROWTH
+
+
+@pytest.mark.parametrize(("disks", "more"), [({}, 128), ({"xvda": 1 << 30}, 128 + 64)])
+def test_peer_memory_too_small_for_colo_is_a_warning(disks: dict[str, int], more: int) -> None:
+    def verdict(free: int, *, colo: bool) -> Verdict:
+        facts = with_peer(memory_free=free, disk_journal=64 * MIB)
+        guest = replace(GUEST, info=replace(INFO, disks=disks))
+        return result_of(replace(facts, domain=guest, config=replace(CONFIG, colo=colo)), "peer memory").verdict
+
+    enough = (160 + 2 * 256 + more) * MIB + BITMAPS
+    assert verdict(enough, colo=True) is verdict(enough - 1, colo=False) is Verdict.OK
+    assert verdict(enough - 1, colo=True) is Verdict.WARNING
 
 
 def test_peer_memory_includes_disk_space_and_xen_memory() -> None:

@@ -36,6 +36,26 @@ def records(tmp_path: Path) -> OwnershipStore:
     return OwnershipStore(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("given", "refusal", "first", "later"),
+    [
+        ({}, None, "colo", "colo"),
+        ({"mode": "remus"}, None, "remus", None),
+        ({"on_demand": True}, None, None, "colo"),
+        ({}, "It is an HVM guest.", None, None),
+    ],
+)
+def test_mode_of_other_host_applies_unless_replaced_or_impossible(
+    records: OwnershipStore, given: dict[str, Any], refusal: str | None, first: str | None, later: str | None
+) -> None:
+    records.update(UUID, lambda old: replace(old, colo=True))
+    hypervisor = Mock(check_colo=lambda _: refusal)
+    for options, mode in ((given, first), ({}, later)):
+        assert (
+            main._inherit_mode(PrimaryOptions(guest="web", **options), hypervisor, guest("xen"), records).mode == mode
+        )
+
+
 class Toolstack:
     """A hypervisor whose guest has ended (`reason`), or is being recreated (None). If the guest `returns`, its new
     domain appears after handle_shutdown() and `gap` further polls.

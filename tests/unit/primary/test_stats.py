@@ -53,3 +53,12 @@ def test_output_repair_raises_one_alarm_and_shows_in_status() -> None:
         stats.output(OutputStats(0, 0, 1, 0, 0, buffering=True, repairs=repairs), {})
     metrics.alarm.assert_called_once_with()
     assert "repairs: 1" in " ".join(output_notes(stats.add_to(PrimaryStatus(uuid="u", state="protected", since=0))))
+
+
+def test_waiting_follows_packets_that_leave_without_a_checkpoint() -> None:
+    delay = OutputDelay(0)
+    for reading in range(1, 100):
+        delay.seen(2, reading * 50, released=reading * 10)
+    assert (delay.waited(4950), delay.waiting(4950)) == (0, 50)
+    delay.seen(7, 6000, released=991)  # one packet of the last reading is still there
+    assert (delay.waited(6000), delay.waiting(6000)) == (1050, 1100)

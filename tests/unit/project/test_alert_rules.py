@@ -104,6 +104,13 @@ def member_healthy(agent: str, *spans: tuple[float, Value]) -> Samples:
     return series("cluster_etcd_member_healthy", {"instance": agent, "member": "https://c:2379"}, *spans)
 
 
+def colo(*spans: tuple[float, Value], enabled: int = 1) -> Samples:
+    """Build the series of a protected guest. Each span gives whether COLO is in effect."""
+    minutes = sum(length for length, _ in spans)
+    option = series("colo_enabled", PRIMARY, (minutes, enabled))
+    return option | series("colo_active", PRIMARY, *spans) | states(PRIMARY, (minutes, "protected"))
+
+
 # The samples of each scenario, and the alerts that must be firing at given minutes. A successful failover also raises
 # Unprotected and AgentDown, because the guest has no secondary and its old host is off.
 SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
@@ -273,6 +280,35 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         counter("switchover_failures_total", PRIMARY, 5, 0.5, 20),
         {4: set(), 6: {"SwitchoverFailed"}, 22: set()},
     ),
+    "colo: the secondary VM is lost, and the next checkpoint covers it": (
+        series("colo_vm_lost_seconds", PRIMARY, (2, 0), (0.5, 0.02), (2, 0))
+        | series("secondary_vm_lost_seconds", SECONDARY, (2, 0), (0.5, 0.02), (2, 0)),
+        {2: set(), 3: set()},
+    ),
+    "colo: the secondary VM is lost, and no checkpoint is acknowledged": (
+        series("colo_vm_lost_seconds", PRIMARY, (2, 0), (2, lambda now: now - 110), (2, 0)),
+        {1: set(), 2: {"SecondaryVmLost"}, 4: set()},
+    ),
+    "colo: the secondary VM and the primary's host are lost": (
+        series("colo_vm_lost_seconds", PRIMARY, (2, 0), (3, None))
+        | series("secondary_vm_lost_seconds", SECONDARY, (2, 0), (3, lambda now: now - 110)),
+        {1: set(), 2: {"SecondaryVmLost"}, 4: {"SecondaryVmLost"}},
+    ),
+    "colo: one fallback, then retries that fail, then COLO again": (
+        colo((20, 1), (1, 0), (19, 1), *[(4.5, 0), (0.5, 1)] * 4, (15, 1)),
+        {22: set(), 45: set(), 50: {"ColoInactive"}, 54.5: {"ColoInactive"}, 59.5: {"ColoInactive"}, 70: set()},
+    ),
+    "colo: starts after a long sync": (
+        colo((14, 0), (6, 1)) | states(PRIMARY, (14, "syncing"), (6, "protected")),
+        {13: {"Unprotected"}, 16: set(), 19: set()},
+    ),
+    "colo: a checkpoint every five minutes, then none": (
+        colo((20, 1))
+        | series("interval_seconds", PRIMARY, (20, 300))
+        | series("last_committed_timestamp_seconds", PRIMARY, (20, lambda now: min(now // 300 * 300, 600))),
+        {4: set(), 9: set(), 15: set(), 17: {"ReplicationStalled"}},
+    ),
+    "a guest in Remus mode": (colo((20, 0), enabled=0), {19: set()}),
 }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import inspect
 import json
 import re
 import types
@@ -18,8 +19,11 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
+from checkpointd.daemon.status import ColoStatus
+from checkpointd.primary.colo import problems
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
+from checkpointd.util.problem import Problem
 from tests.support.rigs.prometheus import DEPLOY
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
@@ -138,3 +142,23 @@ def test_panel_queries_use_existing_series_and_states() -> None:
             assert named <= known | {"checkpointd_state"}, panel["title"]
             for pattern in re.findall(r'checkpointd_state=~"(.*?)"', text):
                 assert set(pattern.split("|")) <= states
+
+
+def test_colo_panels_and_alerts_select_label_values_that_the_daemons_export() -> None:
+    primary, secondary = PrimaryMetrics("kv", "uuid", list(PrimaryState)), SecondaryMetrics(list(SecondaryState))
+    secondary.domain("uuid").follow_secondary_vm(lambda: None, lambda: False)
+    exported = set()
+    for code in re.findall(r'"(colo-[a-z-]+)"', inspect.getsource(problems)):
+        primary.colo(ColoStatus(reason=Problem(code, "")))
+        for family in (*primary.registry.collect(), *secondary.registry.collect()):
+            exported |= {(sample.name, *label) for sample in family.samples for label in sample.labels.items()}
+    queries = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
+    text = " ".join([*queries, (DEPLOY / "prometheus" / "alerts.yml").read_text()])
+    selected = {
+        (name, label, value)
+        for name, matchers in re.findall(r"(checkpointd_(?:colo|secondary_vm)_\w+){(.*?)}", text)
+        for label, values in re.findall(r'(\w+)=~?"([^"$]+)"', matchers)
+        for value in values.split("|")
+    }
+    assert selected
+    assert selected <= exported

@@ -138,7 +138,7 @@ def test_every_irreversible_step_cites_a_test() -> None:
 def test_every_xen_pitfall_has_an_answer() -> None:
     rows = dict(re.findall(r"^\| (\d+) \| (.*)$", read("docs/design/xen.md"), re.MULTILINE))  # the last table wins
     assert [int(number) for number in rows] == list(range(1, XEN_PITFALLS + 1))
-    answer = re.compile(r"`[\w/.]+:{1,2}\w+`|(PV|COLO|HVM) only|Left to xl|as \d+|`--|not called")
+    answer = re.compile(r"`[\w/.]+:{1,2}\w+`|(PV|HVM) only|Left to xl|as \d+|`--|not called")
     assert [number for number, row in rows.items() if not answer.search(row)] == []
 
 

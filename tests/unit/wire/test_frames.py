@@ -46,7 +46,7 @@ def test_header_layout_matches_specification() -> None:
         flags=1,
     )
     assert pack(header).hex() == (
-        "43484b311000440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
+        "43484b311100440001000000444342411817161514131211282726252423222138373635343332310000000000000000" + 16 * "00"
     )
     pages = replace(PAGES, digest=bytes(range(16)))
     assert pack(pages)[40:].hex() == "05000000" + "10000000" + bytes(range(16)).hex()
@@ -94,6 +94,10 @@ def test_kind_values_match_specification() -> None:
         "PROGRESS": 0x8C,
         "DIGESTS": 0xC1,
         "BULK_ACK": 0xC2,
+        "COLO_REQUEST": 0x0A,
+        "COLO_REPORT": 0x4E,
+        "MIRROR": 0x8D,
+        "VOUCH": 0xC3,
     }
 
 

@@ -26,6 +26,8 @@ from checkpointd.wire.messages import (
     Ack,
     CheckReply,
     CheckRequest,
+    ColoReport,
+    ColoRequest,
     Committed,
     End,
     EngineLost,
@@ -48,6 +50,7 @@ from checkpointd.wire.messages import (
     RegionsReply,
     RegionsRequest,
     ResyncRequest,
+    SecondaryVmState,
     ShutdownRequest,
     StartReply,
     StartRequest,
@@ -161,6 +164,10 @@ messages = st.one_of(
     st.builds(StartRequest, st.uuids().map(str), generations, text, st.booleans()),
     st.builds(StartReply, problems),
     st.just(SwitchoverRequest()),
+    st.builds(ColoRequest, i63),
+    st.builds(
+        ColoReport, i63, st.sampled_from(SecondaryVmState), i63, i63, st.sampled_from([None, "payload"]), problems
+    ),
     st.builds(SwitchoverReply, problems),
     st.builds(Handover, st.integers(1, 2**63 - 1), st.uuids().map(str)),
     st.builds(HandoverReply, st.sampled_from(HandoverOutcome), problems),

@@ -28,7 +28,8 @@ ffi = FFI()
 ffi.cdef(declared["table_and_modes"]() + declared["struct"]("ck_output", SHARED_DIR / "output.h"))
 ffi.cdef(declared["struct"]("ck_packet_ring_state", SHARED_DIR / "packet_ring.h"))
 ffi.cdef(
-    declared["constants"](headers("control.h", "failpoints.h", "guest.h")) + declared["types"](headers("failpoints.h"))
+    declared["constants"](headers("control.h", "failpoints.h", "guest.h", "nic.h"))
+    + declared["types"](headers("failpoints.h"))
 )
 for name in ("program", "step_result", "disk_request"):
     ffi.cdef(declared["struct"](name, HERE / "guest.h"))
@@ -42,7 +43,9 @@ ffi.cdef(
     enum step_kind {
         STEP_TICK, STEP_DATAGRAM, STEP_BALLOON_OUT, STEP_BALLOON_IN, STEP_DISK_READ, STEP_DISK_DONE, ...
     };
-    struct machine { uint64_t nr_pfns; int fd; uint64_t *populated; ...; };
+    struct machine { uint64_t nr_pfns; int fd; uint64_t *populated, *written; ...; };
+    struct sockaddr_storage { ...; };
+    struct datagram { struct sockaddr_storage to; uint32_t to_bytes; ...; };
     struct disk { int fd, memory, wanted; uint64_t blocks; ...; };
     struct nic { int udp, wake_fd, pending_fd; ...; };
     struct host {
@@ -58,6 +61,7 @@ ffi.cdef(
 )
 ffi.cdef(declared["struct"]("control_stats", HERE / "control.h"))
 ffi.cdef(declared["functions"](headers("control.h", "machine.h", "guest.h", "disk.h", "host.h", "client.h")))
+ffi.cdef(declared["functions"](headers("inputlog.h", "rollback.h")))
 ffi.set_source(
     "checkpointd._embedded",
     f"""
@@ -65,6 +69,8 @@ ffi.set_source(
     #include "client.h"
     #include "guest.h"
     #include "host.h"
+    #include "inputlog.h"
+    #include "rollback.h"
     """,
     sources=[str(path) for path in (*tools["sources"](HERE), *SHARED) if path.suffix == ".c"],
     # Listed so that they are included in an sdist, and so that a change triggers a rebuild.

@@ -462,6 +462,12 @@ void client_release(struct client *client, uint64_t closed)
     event_signal(client->wake_fd);
 }
 
+void client_release_frames(struct client *client, uint64_t epoch, uint64_t count)
+{
+    ck_packet_ring_release_frames(&client->control->output, epoch, count);
+    event_signal(client->wake_fd);
+}
+
 void client_unplug(struct client *client)
 {
     ck_packet_ring_unplug(&client->control->output);

@@ -31,6 +31,8 @@ void client_plug(struct client *client);
 
 /* Release the epochs up to and including `closed`. Never blocks. */
 void client_release(struct client *client, uint64_t closed);
+/* See ck_packet_ring_release_frames(). Never blocks. */
+void client_release_frames(struct client *client, uint64_t epoch, uint64_t count);
 /* Release all output and stop buffering. Never blocks. */
 void client_unplug(struct client *client);
 /* See ck_packet_ring_pending_fd(). The client owns the descriptor. */

@@ -18,7 +18,7 @@
 #include "../../../csrc/event.h"
 #include "../../../csrc/packet_ring.h"
 
-#define CONTROL_ABI 4u
+#define CONTROL_ABI 5u
 #define CONTROL_PAGE 4096u      /* bytes; the bitmaps begin after this many */
 #define CONTEXT_MAX 512u        /* bytes; X86_TSC_INFO and HVM_CONTEXT take 192 of them */
 #define DEVICES_MAX 64u         /* bytes; EMULATOR_CONTEXT takes 24 of them */

@@ -31,11 +31,17 @@ bool program_parse(const char *text, struct program *program)
         program->rate = (uint32_t)(COMPUTE_STEPS / program->pages) + 1;
         return *end == '\0';
     }
-    bool disk = strncmp(text, "disk:", 5) == 0;
-    const char *number = text + (disk ? 5 : 6);
-    if ((!disk && strncmp(text, "dirty:", 6) != 0) || *number < '1' || *number > '9')
+    if (strncmp(text, "kv:", 3) == 0)
+        program->kind = PROGRAM_KV;
+    else if (strncmp(text, "disk:", 5) == 0)
+        program->kind = PROGRAM_DISK;
+    else if (strncmp(text, "dirty:", 6) == 0)
+        program->kind = PROGRAM_DIRTY;
+    else
         return false;
-    program->kind = disk ? PROGRAM_DISK : PROGRAM_DIRTY;
+    const char *number = strchr(text, ':') + 1;
+    if (*number < '1' || *number > '9')
+        return false;
     program->pages = strtoull(number, &end, 10);
     program->rate = DIRTY_RATE;
     if (*end == '@') {
@@ -83,13 +89,14 @@ int guest_boot(struct machine *m, const char *text, const uint8_t uuid[16], uint
             return -ENXIO;
         header.disk_stride = disk_blocks / program.pages;
         disk_boot(&header);
-    } else if (program.pages >= m->nr_pfns) {
-        rc = -ENOMEM;
-    } else {
-        header.dirty_stride = scattering_stride(m->nr_pfns - 1);
     }
     if (rc == 0 && header.reserved_pages > m->nr_pfns)
         rc = -ENOMEM;
+    if (rc == 0 && program.pages && program.kind != PROGRAM_DISK) {
+        if (program.pages > m->nr_pfns - header.reserved_pages)
+            return -ENOMEM;
+        header.dirty_stride = scattering_stride(m->nr_pfns - header.reserved_pages);
+    }
     if (rc == 0)
         machine_store(m, 0, 0, &header, sizeof header);
     return rc;
@@ -114,7 +121,7 @@ uint64_t guest_compute(uint64_t x)
 static void dirty_step(struct machine *m, const struct guest_header *header, uint64_t step)
 {
     uint64_t index = step % header->dirty_pages;
-    uint64_t pfn = 1 + index * header->dirty_stride % (m->nr_pfns - 1);
+    uint64_t pfn = header->reserved_pages + index * header->dirty_stride % (m->nr_pfns - header->reserved_pages);
     uint32_t line = (uint32_t)(step / header->dirty_pages % (CK_PAGE_SIZE / LINE));
     uint64_t data[LINE / 8];
 
@@ -163,6 +170,16 @@ static bool parse_request(const char *text, uint32_t bytes, struct request *requ
     return true;
 }
 
+uint32_t guest_add_random(uint8_t *datagram, uint32_t bytes, uint64_t number)
+{
+    struct request request;
+
+    if (!parse_request((const char *)datagram, bytes, &request) || strcmp(request.verb, "random") != 0)
+        return bytes;
+    return (uint32_t)snprintf((char *)datagram, DATAGRAM_MAX, "%s %llu random %llu", request.id,
+                              (unsigned long long)request.seq, (unsigned long long)number);
+}
+
 static void reply(const struct request *request, uint64_t step, const char *rest, struct step_result *result)
 {
     result->reply_bytes = (uint32_t)snprintf((char *)result->reply, REPLY_MAX, "%s %llu %llu %s",
@@ -184,6 +201,13 @@ bool common_verb(const struct request *request, uint64_t step, struct step_resul
         { "ping", END_NONE }, { "poweroff", END_POWEROFF }, { "reboot", END_REBOOT }, { "crash", END_CRASH },
     };
 
+    if (strcmp(request->verb, "random") == 0) {
+        char rest[2 * TOKEN_MAX];
+
+        snprintf(rest, sizeof rest, "ok 0 %s", request->key);
+        reply(request, step, rest, result);
+        return true;
+    }
     for (size_t i = 0; i < sizeof verbs / sizeof *verbs; i++) {
         if (strcmp(request->verb, verbs[i].verb) == 0) {
             result->end = verbs[i].end;
@@ -194,6 +218,15 @@ bool common_verb(const struct request *request, uint64_t step, struct step_resul
     return false;
 }
 
+/* Store the number of a request `random` in a page that it selects, so that two copies also dirty different pages. */
+static void store_random(struct machine *m, const struct request *request)
+{
+    uint64_t first = guest_header(m)->reserved_pages, number = strtoull(request->key, NULL, 10);
+
+    if (first < m->nr_pfns)
+        machine_store(m, first + number % (m->nr_pfns - first), 0, &number, sizeof number);
+}
+
 static void datagram_step(struct machine *m, uint64_t step, const void *input, uint32_t bytes,
                           struct step_result *result)
 {
@@ -202,7 +235,11 @@ static void datagram_step(struct machine *m, uint64_t step, const void *input, u
     if (!parse_request(input, bytes, &request)) {
         strcpy(request.id, "?");
         reply_error(&request, step, "bad request", result);
-    } else if (guest_header(m)->dirty_pages == 0) {
+        return;
+    }
+    if (strcmp(request.verb, "random") == 0)
+        store_random(m, &request);
+    if (guest_header(m)->client_pages) {
         kv_step(m, step, &request, result);
     } else if (!common_verb(&request, step, result)) {
         reply_error(&request, step, "unknown verb", result);
@@ -246,10 +283,10 @@ int guest_step(struct machine *m, enum step_kind kind, const void *input, uint32
     case STEP_TICK:
         if (header->dirty_pages == 0)
             return -EINVAL;
-        if (header->disk_table)
-            disk_tick(m, header, step, result);
-        else
+        if (header->dirty_stride)
             dirty_step(m, header, step);
+        else
+            disk_tick(m, header, step, result);
         break;
     case STEP_DATAGRAM:
         datagram_step(m, step, input, bytes, result);

@@ -34,7 +34,7 @@ struct step_result {
     uint8_t reply[REPLY_MAX];
 };
 
-/* A parsed "kv", "dirty:PAGES@RATE", "disk:BLOCKS@RATE" or "compute:PAGES". */
+/* A parsed "kv", "kv:PAGES@RATE", "dirty:PAGES@RATE", "disk:BLOCKS@RATE" or "compute:PAGES". */
 struct program {
     uint32_t kind;          /* enum program_kind */
     uint32_t rate;          /* rewrites of each page or block per second; applied by the host */
@@ -57,6 +57,10 @@ int guest_boot(struct machine *m, const char *program, const uint8_t uuid[16], u
 
 /* Run one step. The machine's log_lock must be held if it has one. -EINVAL: the RAM holds no guest. */
 int guest_step(struct machine *m, enum step_kind kind, const void *input, uint32_t bytes, struct step_result *result);
+
+/* The guest has no source of randomness, so its host sets `number` as the key of a request `random`, before the
+ * datagram is logged. It has space for DATAGRAM_MAX bytes. Returns its new length. Other requests are unchanged. */
+uint32_t guest_add_random(uint8_t *datagram, uint32_t bytes, uint64_t number);
 
 /* Run `count` steps without input, until one ends the guest. For replay. */
 int guest_ticks(struct machine *m, uint64_t count);
@@ -115,8 +119,8 @@ struct guest_header {
     char program[PROGRAM_MAX];
     /* Pages [0, reserved_pages) hold the program's state and are never ballooned out. */
     uint64_t reserved_pages;
-    uint64_t client_pages;  /* kv: from page 1; then the pages of values */
-    uint64_t dirty_pages;   /* dirty, compute, disk: how many pages or blocks it rewrites; kv: 0 */
+    uint64_t client_pages;  /* kv: from page 1; then the pages of values. 0 for other programs */
+    uint64_t dirty_pages;   /* how many pages or blocks it rewrites in steps without input */
     uint64_t dirty_stride;  /* and how far apart, so that they are scattered */
     uint64_t disk_blocks;   /* 0: no disk */
     uint64_t disk_read;     /* blocks before this one were read since the boot */
@@ -177,7 +181,7 @@ void kv_saved(struct machine *m, uint64_t step, const struct disk_request *saved
 /* Execute a request, or repeat the stored reply to a duplicate. */
 void kv_step(struct machine *m, uint64_t step, const struct request *request, struct step_result *result);
 
-/* Handle the verbs common to all programs: ping, poweroff, reboot, crash. False: another verb. */
+/* Handle the verbs common to all programs: ping, random, poweroff, reboot, crash. False: another verb. */
 bool common_verb(const struct request *request, uint64_t step, struct step_result *result);
 void reply_error(const struct request *request, uint64_t step, const char *text, struct step_result *result);
 

@@ -155,7 +155,7 @@ int disk_read_step(struct machine *m, const void *input, uint32_t bytes, struct 
     if (block.block < header->disk_read || block.block > header->disk_blocks
         || bytes != (end ? sizeof block.block : sizeof block))
         return -EINVAL;
-    if (!end && header->disk_table && !(header->dirty_pages ? is_valid_block(&block) : kv_read(m, &block)))
+    if (!end && header->disk_table && !(header->client_pages ? kv_read(m, &block) : is_valid_block(&block)))
         result->end = END_CRASH;    /* like a guest with a corrupt file system */
     if (!end && newest(&block) > header->disk_number)
         GUEST_SET(m, disk_number, newest(&block));

@@ -18,6 +18,8 @@
 #define TICK_NS 1000000ll           /* 1 ms: short compared with an epoch, long compared with a wakeup */
 /* After a pause, the guest catches up by at most this much. */
 #define CATCH_UP_NS 50000000ll      /* 50 ms: hides scheduling, does not turn a pause into a burst */
+/* A secondary VM runs no step before it is mirrored, so a continuous program mirrors its progress. */
+#define MIRROR_TICKS 512u           /* steps; the VM catches up on that many in about 0.1 ms */
 
 static int64_t now_ns(void)
 {
@@ -123,6 +125,18 @@ static void submit(struct host *h, uint32_t slot)
     disk_submit(&h->disk, slot, request->block, data);
 }
 
+/* Write the step that has just run to the packet mirror. */
+static void mirror_step(struct host *h, enum step_kind kind, const struct sockaddr_storage *from, socklen_t from_bytes,
+                        const void *input, uint32_t bytes)
+{
+    struct mirrored_step step = { .step = guest_step_number(h->machine), .last_input = h->last_input, .kind = kind };
+
+    nic_mirror(&h->nic, &step, from, from_bytes, input, bytes);
+    h->last_mirrored = step.step;
+    if (kind != STEP_TICK)
+        h->last_input = step.step;
+}
+
 /* One step, logged first if it has input. Returns false once the guest has ended. */
 static bool run_step(struct host *h, enum step_kind kind, const struct sockaddr_storage *from, socklen_t from_bytes,
                      const void *input, uint32_t bytes, uint32_t *changed)
@@ -143,6 +157,9 @@ static bool run_step(struct host *h, enum step_kind kind, const struct sockaddr_
     }
     if (rc != 0)
         return fail(h, rc);     /* an input that is not in the log must not be run */
+    /* A step that ends the guest is not mirrored: the secondary VM must remain a copy that can be promoted. */
+    if (kind != STEP_TICK && result.end == END_NONE)
+        mirror_step(h, kind, from, from_bytes, input, bytes);
     if (changed)
         *changed = result.changed;
     if (result.written) {
@@ -208,7 +225,8 @@ static bool serve_datagram(struct host *h)
 
     if (n < 0)
         return true;    /* a spurious wakeup, or an ICMP error for an earlier reply */
-    return run_step(h, STEP_DATAGRAM, &from, from_bytes, data, (uint32_t)n, NULL);
+    uint32_t bytes = guest_add_random(data, (uint32_t)n, h->random = guest_mix(h->random));
+    return run_step(h, STEP_DATAGRAM, &from, from_bytes, data, bytes, NULL);
 }
 
 /* Reduce a balloon request to its feasible part before it is logged. That depends on the engine's mappings, which
@@ -294,6 +312,8 @@ static bool serve_ticks(struct host *h, int64_t *due_ns)
             return false;
         *due_ns += NANOSECONDS / (int64_t)h->ticks_per_second;
     }
+    if (guest_step_number(h->machine) >= h->last_mirrored + MIRROR_TICKS)
+        mirror_step(h, STEP_TICK, NULL, 0, NULL, 0);
     return true;
 }
 
@@ -383,6 +403,8 @@ int host_start(struct host *h, bool paused)
     if (h->ticks_per_second > NANOSECONDS)
         return -EINVAL;
     h->computes = program.kind == PROGRAM_COMPUTE;
+    h->last_input = h->last_mirrored = header->step;
+    h->random = (uint64_t)now_ns();
     STORE(h->control->paused, paused);
     STORE(h->control->step, header->step);
     /* Only the main thread handles signals. */
@@ -476,11 +498,17 @@ void host_detach(struct host *h)
 
     mapper_stop(&h->mapper);
     disk_detach(&h->disk);
+    host_set_mirror(h, -1);
     log_lock(c);
     c->log_on = 0;
     log_unlock(c);
     STORE(c->request, 0);
     event_signal(h->kick);
+}
+
+void host_set_mirror(struct host *h, int fd)
+{
+    ck_packet_ring_set_mirror(h->nic.ring, fd);
 }
 
 int host_enable_log(struct host *h)

@@ -25,13 +25,18 @@ static void mark_remapped(struct machine *m)
         STORE(m->control->remapped, 1);
 }
 
-/* Free a frame that is neither owned nor mapped. It reads as zeros when it is reused. */
-static void release_frame(struct machine *m, uint32_t frame)
+static void zero_frame(struct machine *m, uint32_t frame)
 {
     off_t offset = (off_t)frame * CK_PAGE_SIZE;
 
     if (fallocate(m->fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, offset, CK_PAGE_SIZE) != 0)
         memset(m->ram + offset, 0, CK_PAGE_SIZE);   /* a file system that cannot punch */
+}
+
+/* Free a frame that is neither owned nor mapped. It reads as zeros when it is reused. */
+static void release_frame(struct machine *m, uint32_t frame)
+{
+    zero_frame(m, frame);
     m->free_frames[m->nr_free++] = frame;
 }
 
@@ -78,6 +83,7 @@ void machine_free(struct machine *m)
         close(m->fd);
     if (!m->control)
         free(m->populated);
+    free(m->written);
     free(m->p2m);
     free(m->references);
     free(m->owned);
@@ -94,6 +100,34 @@ void machine_share(struct machine *m, struct control *c)
     m->control = c;
 }
 
+/* Populate or release a pfn of a secondary VM. */
+static void set_populated(struct machine *m, uint64_t pfn, bool populated)
+{
+    m->p2m[pfn] = populated ? (uint32_t)pfn : FRAME_NONE;
+    (populated ? bit_set : bit_clear)(m->populated, pfn);
+}
+
+int machine_rolled_back(struct machine *m, const uint64_t *populated)
+{
+    uint64_t words = bitmap_words(m->nr_pfns);
+
+    if (!m->written && !(m->written = malloc(words * 8)))
+        return -ENOMEM;
+    memset(m->written, 0, words * 8);
+    for (uint64_t word = 0; word < words; word++)
+        for (uint64_t pfn = word * 64; m->populated[word] != populated[word] && pfn < m->nr_pfns; pfn++)
+            set_populated(m, pfn, bit_test(populated, pfn));
+    return 0;
+}
+
+static bool balloon_secondary_vm(struct machine *m, uint64_t pfn, bool in)
+{
+    zero_frame(m, (uint32_t)pfn);
+    set_populated(m, pfn, in);
+    bit_set(m->written, pfn);
+    return true;
+}
+
 const void *machine_page(const struct machine *m, uint64_t pfn)
 {
     if (pfn >= m->nr_pfns || m->p2m[pfn] == FRAME_NONE)
@@ -108,12 +142,16 @@ void machine_store(struct machine *m, uint64_t pfn, uint32_t offset, const void 
     memcpy(m->ram + (uint64_t)m->p2m[pfn] * CK_PAGE_SIZE + offset, data, bytes);
     if (m->control && m->control->log_on)
         bit_set(control_dirty(m->control), pfn);
+    if (m->written)
+        bit_set(m->written, pfn);
 }
 
 bool machine_balloon_out(struct machine *m, uint64_t pfn)
 {
     if (pfn >= m->nr_pfns || m->p2m[pfn] == FRAME_NONE)
         return false;
+    if (m->written)
+        return balloon_secondary_vm(m, pfn, false);
     mark_remapped(m);
     pthread_mutex_lock(&m->lock);
     uint32_t frame = m->p2m[pfn];
@@ -147,6 +185,8 @@ bool machine_balloon_in(struct machine *m, uint64_t pfn)
 {
     if (pfn >= m->nr_pfns || m->p2m[pfn] != FRAME_NONE)
         return false;
+    if (m->written)
+        return balloon_secondary_vm(m, pfn, true);
     mark_remapped(m);
     pthread_mutex_lock(&m->lock);
     bool found = m->nr_free > 0;

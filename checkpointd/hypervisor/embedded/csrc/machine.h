@@ -8,7 +8,10 @@
  *
  * Threads: only the guest thread stores, marks pages dirty and changes the p2m. The mapper thread reads the p2m and
  * counts references. `lock` synchronises the two; the dirty log has a separate lock in the control page. A machine
- * without a control page (replay) has no dirty log and one thread.
+ * without a control page (replay, a secondary VM) has one thread.
+ *
+ * A secondary VM's memory file is rolled back by another process, so its p2m stays the identity, and it has a separate
+ * dirty log.
  */
 #ifndef EMBEDDED_MACHINE_H
 #define EMBEDDED_MACHINE_H
@@ -34,7 +37,8 @@ struct machine {
     uint64_t nr_free;
     uint64_t shuffle;           /* state of the generator that picks a free frame */
     uint64_t *populated;        /* bit p: pfn p is populated; in the control page after machine_share() */
-    struct control *control;    /* NULL: no log */
+    struct control *control;    /* NULL: no engine can attach */
+    uint64_t *written;          /* a secondary VM's dirty log, which includes ballooned pfns; NULL for other machines */
     uint64_t device;            /* the register of the machine's device model: neither in RAM nor in the context */
 };
 
@@ -45,6 +49,10 @@ void machine_free(struct machine *m);
 
 /* Keep the dirty log and the populated bitmap in the control page from here on. */
 void machine_share(struct machine *m, struct control *c);
+
+/* Make the machine a secondary VM whose memory file has just been rolled back to these populated pfns, with all pages
+ * clean. 0 or -ENOMEM. */
+int machine_rolled_back(struct machine *m, const uint64_t *populated);
 
 /* The page behind pfn, NULL if there is none. For reading; stores go through machine_store. */
 const void *machine_page(const struct machine *m, uint64_t pfn);

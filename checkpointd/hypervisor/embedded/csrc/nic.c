@@ -7,11 +7,7 @@
 
 #include "guest.h"
 
-struct datagram {
-    struct sockaddr_storage to;
-    socklen_t to_bytes;
-    uint8_t data[];
-};
+_Static_assert(sizeof(struct datagram) == offsetof(struct datagram, data), "a frame has no padding");
 
 int nic_init(struct nic *nic, int udp, uint64_t limit_bytes, struct control *c, struct fault_rules *faults)
 {
@@ -79,12 +75,32 @@ void nic_stop(struct nic *nic)
     close(nic->udp);
 }
 
+/* Fill in a datagram, and return its size. */
+static uint32_t fill(struct datagram *datagram, const struct sockaddr_storage *to, socklen_t to_bytes, const void *data,
+                     uint32_t bytes)
+{
+    memset(datagram, 0, sizeof *datagram);
+    if (to_bytes)
+        memcpy(&datagram->to, to, to_bytes);
+    datagram->to_bytes = to_bytes;
+    if (bytes)
+        memcpy(datagram->data, data, bytes);
+    return (uint32_t)sizeof *datagram + bytes;
+}
+
 void nic_send(struct nic *nic, const struct sockaddr_storage *to, socklen_t to_bytes, const void *data, uint32_t bytes)
 {
-    struct datagram *datagram = ck_packet_ring_reserve(nic->ring);
+    ck_packet_ring_put(nic->ring, fill(ck_packet_ring_reserve(nic->ring), to, to_bytes, data, bytes), 0, 0);
+}
 
-    datagram->to = *to;
-    datagram->to_bytes = to_bytes;
-    memcpy(datagram->data, data, bytes);
-    ck_packet_ring_put(nic->ring, (uint32_t)sizeof *datagram + bytes, 0);
+void nic_mirror(struct nic *nic, const struct mirrored_step *step, const struct sockaddr_storage *from,
+                socklen_t from_bytes, const void *input, uint32_t bytes)
+{
+    _Alignas(struct datagram) uint8_t frame[sizeof *step + sizeof(struct datagram) + MIRRORED_MAX];
+
+    if (bytes > MIRRORED_MAX)
+        return;
+    memcpy(frame, step, sizeof *step);
+    uint32_t size = fill((struct datagram *)(frame + sizeof *step), from, from_bytes, input, bytes);
+    ck_packet_ring_mirror_input(nic->ring, 0, frame, (uint32_t)sizeof *step + size);
 }

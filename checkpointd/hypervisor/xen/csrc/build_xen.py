@@ -15,7 +15,7 @@ declared = runpy.run_path(str(COMMON / "declared.py"))
 
 headers = "".join(
     (HERE / name).read_text(encoding="ascii")
-    for name in ("libs.h", "domain.h", "emulator.h", "p2m.h", "migration_detect.h")
+    for name in ("libs.h", "domain.h", "emulator.h", "p2m.h", "migration_detect.h", "rollback.h")
 )
 
 ffi = FFI()
@@ -44,6 +44,7 @@ ffi.cdef(
         bool (*xs_unwatch)(struct xen_store *, const char *, const char *);
         int (*xs_fileno)(struct xen_store *);
         char **(*xs_check_watch)(struct xen_store *);
+        bool (*xs_introduce_domain)(struct xen_store *, unsigned, unsigned long, unsigned);
         bool (*xs_resume_domain)(struct xen_store *, unsigned);
         ...;
     };
@@ -59,6 +60,7 @@ ffi.set_source(
     #include "emulator.h"
     #include "p2m.h"
     #include "migration_detect.h"
+    #include "rollback.h"
     """,
     sources=[str(path) for path in tools["sources"](HERE) if path.suffix == ".c"],
     # Listing the headers and this file adds them to the sdist, and makes a change trigger a rebuild.

@@ -71,6 +71,7 @@ struct xen_domctl {
 struct xen_log_stats { uint32_t faults, dirty; };    /* xc_shadow_op_stats_t */
 struct xen_cpuid_leaf { uint32_t leaf, subleaf, a, b, c, d; }; /* xen_cpuid_leaf_t */
 struct xen_msr_entry { uint32_t index, flags; uint64_t value; }; /* xen_msr_entry_t */
+struct xen_grant_size { uint16_t domain; uint32_t frames, max_frames; int16_t status; }; /* gnttab_query_size_t */
 
 /* xc_hypercall_buffer_t: memory that a hypercall may write. Initialize with XEN_BUFFER_INIT. */
 struct xen_buffer {
@@ -125,6 +126,20 @@ struct xen_logger;
     F(CTRL, int, xc_domain_hvm_getcontext_partial, \
       (struct xen_ctrl *, uint32_t, uint16_t, uint16_t, void *, uint32_t)) \
     F(CTRL, int, xc_hvm_param_get, (struct xen_ctrl *, uint32_t, uint32_t, uint64_t *)) \
+    F(CTRL, int, xc_hvm_param_set, (struct xen_ctrl *, uint32_t, uint32_t, uint64_t)) \
+    F(CTRL, int, xc_domain_hvm_setcontext, (struct xen_ctrl *, uint32_t, uint8_t *, uint32_t)) \
+    F(CTRL, int, xc_domain_set_tsc_info, (struct xen_ctrl *, uint32_t, uint32_t, uint64_t, uint32_t, uint32_t)) \
+    F(CTRL, int, xc_domain_setmaxmem, (struct xen_ctrl *, uint32_t, uint64_t)) \
+    F(CTRL, int, xc_domain_populate_physmap_exact, \
+      (struct xen_ctrl *, uint32_t, unsigned long, unsigned, unsigned, unsigned long *)) \
+    F(CTRL, int, xc_domain_soft_reset, (struct xen_ctrl *, uint32_t)) \
+    F(CTRL, int, xc_vcpu_setcontext, (struct xen_ctrl *, uint32_t, uint32_t, void *)) \
+    F(CTRL, int, xc_evtchn_alloc_unbound, (struct xen_ctrl *, uint32_t, uint32_t)) \
+    F(CTRL, int, xc_gnttab_get_version, (struct xen_ctrl *, uint32_t)) \
+    F(CTRL, int, xc_gnttab_query_size, (struct xen_ctrl *, struct xen_grant_size *)) \
+    F(GUEST, int, xc_set_domain_cpu_policy, \
+      (struct xen_ctrl *, uint32_t, uint32_t, struct xen_cpuid_leaf *, uint32_t, struct xen_msr_entry *, \
+       uint32_t *, uint32_t *, uint32_t *)) \
     F(GUEST, struct xen_cpu_policy *, xc_cpu_policy_init, (void)) \
     F(GUEST, void, xc_cpu_policy_destroy, (struct xen_cpu_policy *)) \
     F(GUEST, int, xc_cpu_policy_get_domain, (struct xen_ctrl *, uint32_t, struct xen_cpu_policy *)) \
@@ -170,6 +185,7 @@ struct xen_logger;
     F(STORE, bool, xs_unwatch, (struct xen_store *, const char *, const char *)) \
     F(STORE, int, xs_fileno, (struct xen_store *)) \
     F(STORE, char **, xs_check_watch, (struct xen_store *)) \
+    F(STORE, bool, xs_introduce_domain, (struct xen_store *, unsigned, unsigned long, unsigned)) \
     F(STORE, bool, xs_resume_domain, (struct xen_store *, unsigned))
 
 enum xen_library {

@@ -22,6 +22,7 @@ from checkpointd.block.tracking import dm_era
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore, has_primary
+from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING, SECONDARY_VM
 from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import machine_boot
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 TIMEOUT: Final = 20.0  # s for a dom0 program that normally takes milliseconds; libxl kills the script after 40 s
-# The suffix that xl adds to the name of an incoming domain until the guest runs (xl_migrate.c).
-_INCOMING: Final = "--incoming"
 # While a backend keeps guest pages mapped, the dirty log misses its reads into them. The kernel reads this parameter
 # when a guest connects to its disk.
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
@@ -58,7 +57,9 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
             "guest's disk configuration."
         )
     records = OwnershipStore(state_dir)
-    if guest:
+    if guest and guest[1].endswith(SECONDARY_VM):
+        device = _overlay_device(guest[0].removeprefix("/vm/"), guest[1], disk)
+    elif guest:
         uuid, name = guest[0].removeprefix("/vm/"), guest[1]
         device = dm.device_name(uuid, disk)
         stays = _is_protected(device, state_dir, run_dir)  # the guest is rebooting, and keeps its device
@@ -72,7 +73,7 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         change_log = ChangeLog(state_dir, uuid, disk)
         if stays:
             _grow(uuid, run_dir)
-        elif name.endswith(_INCOMING):  # keep the size that the guest had: this host's volume may be larger
+        elif name.endswith(INCOMING):  # keep the size that the guest had: this host's volume may be larger
             superblock = read_superblock(journal_of(state_dir, uuid))
             _create(device, target, root, change_log, superblock.disks.get(disk) if superblock else None)
         else:
@@ -90,6 +91,37 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         "hotplug-status": "connected",
     }
     _run("xenstore-write", *(arg for key, value in nodes.items() for arg in (f"{backend}/{key}", value)))
+
+
+def _overlay_device(uuid: str, name: str, disk: str) -> str:
+    """Return the device that the secondary has created for a disk of its secondary VM. That VM never gets the volume,
+    so it passes the start gate only at its promotion. Raises VolumeError.
+    """
+    from checkpointd.block.overlay_devices import OverlayDevices  # imported late: no failover waits for this
+
+    if disk not in OverlayDevices(uuid).disks():
+        raise VolumeError(
+            f"Cannot start {name}: the suffix {SECONDARY_VM} is reserved for COLO's secondary VMs. Rename the guest."
+        )
+    return dm.device_name(uuid, disk)
+
+
+def move_to_volume(records: OwnershipStore, domid: int, uuid: str, name: str, disk: str, target: str) -> None:
+    """Do for the suspended overlay device of a secondary VM what add() does in a failover: pass the start gate, start
+    the change log, and put the device on the volume `target`. Queued requests then go to the volume. `name`: of the
+    guest. May be retried. Raises OwnershipError, StateError, VolumeError, HypervisorError and OSError.
+    """
+    device, root = dm.device_name(uuid, disk), Path("/")
+    table = dm.read(device)
+    assert table is not None, "the VM has it open"
+    size = table.sectors * dm.SECTOR
+    dm.clear(device)
+    dm_era.release(device)  # of an attempt that was interrupted
+    _admit(records, None, domid, uuid, name + INCOMING, {disk: Path(target)})  # a failover needs no permit
+    change_log = ChangeLog(records.host_dir, uuid, disk)
+    with _as_device(target, root) as volume:
+        below = dm_era.create(device, volume, size, change_log, Path(target), _loop_devices_locked(root))
+        dm.resume(device, dm.linear(size, dm.number_of(below)))
 
 
 def admit_vif(backend: str, state_dir: Path, run_dir: Path | None = None) -> None:
@@ -115,10 +147,10 @@ def _admit(
     start_gate.admit(
         records,
         uuid,
-        name.removesuffix(_INCOMING),
+        name.removesuffix(INCOMING),
         domain,
         disks,
-        incoming=name.endswith(_INCOMING),
+        incoming=name.endswith(INCOMING),
         exclusive=exclusive,
         run_dir=run_dir,
         # xl may recreate a rebooting guest before its primary has invalidated the old replica.

@@ -10,11 +10,13 @@ import subprocess
 import uuid as uuids
 from typing import TYPE_CHECKING, Any
 
+from checkpointd.block.overlay_devices import OverlayDevices
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.devices import interfaces_of
 from checkpointd.hypervisor.xen.lib import Xenstore, check, each_domain, ffi, lib
 from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
+from checkpointd.hypervisor.xen.toolstack.migration_detect import SECONDARY_VM
 from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
@@ -89,6 +91,7 @@ class LocalXenDomains:
         """Run `xl destroy`. After `timeout` seconds, kill xl without waiting for it, because it may be stuck in the
         kernel.
         """
+        self._disconnect_overlay(domid)
         try:
             process = subprocess.Popen(
                 ("xl", "destroy", str(domid)),
@@ -118,6 +121,18 @@ class LocalXenDomains:
                 f"`xl destroy {domid}` failed: {text.removesuffix('.')}. If `xl list` still shows the domain, run the "
                 "command manually."
             )
+
+    def _disconnect_overlay(self, domid: int) -> None:
+        """Fail the disk requests of a secondary VM. Its backends could not close while they wait for a dead server."""
+        if not (self._store.read(f"/local/domain/{domid}/name") or "").endswith(SECONDARY_VM):
+            return
+        uuid = (self._store.read(f"/local/domain/{domid}/vm") or "").removeprefix("/vm/")
+        try:
+            OverlayDevices(uuid).disconnect()
+        except OSError as error:
+            raise HypervisorError(
+                f"Cannot disconnect the disks of domain {domid}: {error}. Check `dmsetup info` and the kernel log."
+            ) from error
 
     def close(self) -> None:
         self._store.close()

@@ -118,7 +118,7 @@ class Feed:
         """
         domid = self.receiver.finish()
         left = self._replica.populated
-        gone = native.Bitmap.from_bytes(self._replica.nr_pfns, _without(bytes(self._allocated), bytes(left)))
+        gone = self._allocated - left
         self.receiver.shrink(_chunks(gone, CHUNK_PAGES), left.count())
         return domid
 
@@ -234,12 +234,6 @@ class Feed:
         for part in self._parts:
             self.receiver.feed(part)
         self._parts.clear()
-
-
-def _without(bits: bytes, others: bytes) -> bytes:
-    """Return the bits that are set in `bits` and not in `others`."""
-    left = int.from_bytes(bits, "little") & ~int.from_bytes(others, "little")
-    return left.to_bytes(len(bits), "little")
 
 
 def _words(words: Iterable[int]) -> bytes:

@@ -5,6 +5,8 @@ such a domain. The *incoming* file, in a directory that is emptied at boot, reco
 with that UUID. The domain is then a copy, which the next process to receive the guest may destroy. The failover record
 on stable storage (ha/failover_log.py) holds the progress of a failover. If it shows that the domain has the complete
 last acknowledged epoch, the domain is unpaused.
+
+A secondary VM (colo/secondary_vm.py) has the same two files. It keeps running when its secondary dies, but is isolated.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.receiver import duplicate_uuid, unkillable
-from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
+from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING, SECONDARY_VM
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
@@ -121,7 +123,7 @@ class UuidReservation:
         """Free the guest's UUID before xl is started, and write the incoming file.
 
         First kills the xl of an earlier process, which could still create a domain. Then destroys that process's paused
-        domains. Raises HypervisorError if any other domain has the UUID.
+        domains and secondary VMs. Raises HypervisorError if any other domain has the UUID.
         """
         orphans = self._checked()
         if builder := self._incoming_files.builder(self._uuid):
@@ -130,7 +132,7 @@ class UuidReservation:
         for found in orphans:
             self._checked()  # again: an operator may have unpaused it during the previous `xl destroy`
             log.warning(
-                "%s: Destroying orphaned domain %d (%s), which an earlier restore left paused. No action is needed.",
+                "%s: Destroying orphaned domain %d (%s), which an earlier restore left behind. No action is needed.",
                 self._uuid,
                 found.domid,
                 found.name,
@@ -139,14 +141,14 @@ class UuidReservation:
         self._incoming_files.write(self._uuid)
         self.made = True
 
-    def _paused(self) -> Sequence[DomainEntry]:
-        return [found for found in self._domains.all_of(self._uuid) if found.paused]
+    def _contained(self) -> Sequence[DomainEntry]:
+        return [found for found in self._domains.all_of(self._uuid) if found.is_contained]
 
     def _checked(self) -> Sequence[DomainEntry]:
-        """Return the domains with the guest's UUID. Raises HypervisorError unless all are paused orphans."""
+        """Return the domains with the guest's UUID. Raises HypervisorError unless all are orphans."""
         here = self._domains.all_of(self._uuid)
         for found in here:
-            if not (found.paused and self._incoming_files.was_ours(self._uuid)):
+            if not (found.is_contained and self._incoming_files.was_ours(self._uuid)):
                 raise duplicate_uuid(found, self._uuid)
         return here
 
@@ -154,7 +156,7 @@ class UuidReservation:
         """Return the name for the guest's domain. libxl needs unique names, so append part of the UUID if a local or
         incoming domain already has the name.
         """
-        if not any(self._domains.has_name(name) for name in (wanted, wanted + INCOMING)):
+        if not any(self._domains.has_name(name) for name in (wanted, wanted + INCOMING, wanted + SECONDARY_VM)):
             return wanted
         own = f"{wanted}-{self._uuid[:8]}"
         log.warning(
@@ -173,19 +175,19 @@ class UuidReservation:
         self._incoming_files.write(self._uuid, builder, domid)
 
     def cancel(self) -> None:
-        """Destroy the paused orphan named in the incoming file, because this host no longer replicates the guest. Any
+        """Destroy the orphan named in the incoming file, because this host no longer replicates the guest. Any
         other domain is kept: it may be the guest arriving by `xl migrate`. Raises HypervisorError.
         """
         builder, domid = self._incoming_files.builder(self._uuid), self._incoming_files.domid(self._uuid)
-        if builder is not None and any(found.domid == domid for found in self._paused()):
+        if builder is not None and any(found.domid == domid for found in self._contained()):
             stop_builder(builder, 0, self._limits)
-        paused = self._paused()  # check again, because xl may take long to exit
-        for found in paused:
-            if found.domid == domid:
-                log.info("%s: Destroying orphaned domain %d (%s).", self._uuid, domid, found.name)
+        contained = self._contained()  # check again, because xl may take long to exit
+        for found in contained:
+            if found.domid == domid or found.is_secondary_vm:
+                log.info("%s: Destroying orphaned domain %d (%s).", self._uuid, found.domid, found.name)
                 self._domains.destroy(found.domid, self._limits.destroy)
         # If the file has no domid, a paused domain may still be an orphan. Keep the file for a later acquire().
-        if not paused or domid is not None:
+        if not contained or domid is not None:
             self._incoming_files.remove(self._uuid)
 
 

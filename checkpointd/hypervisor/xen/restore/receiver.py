@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Protocol, TypeVar
 
-from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
+from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING, SECONDARY_VM
 from checkpointd.stream.records import RecordType, split_records
 from checkpointd.stream.writer import record
 from checkpointd.util.errors import HypervisorError
@@ -79,6 +79,15 @@ class DomainEntry:
     domid: int
     name: str
     paused: bool  # its pause count is above zero
+
+    @property
+    def is_secondary_vm(self) -> bool:
+        return self.name.endswith(SECONDARY_VM)
+
+    @property
+    def is_contained(self) -> bool:
+        """Whether it can reach neither the network nor a volume now, so that it may be only a copy of the guest."""
+        return self.paused or self.is_secondary_vm
 
 
 class DomainControl(Protocol):

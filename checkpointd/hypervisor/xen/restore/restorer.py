@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon.status import WarmDomainStatus
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.xen.colo.promotion import VmHost
+from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH, Feed
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
+    from checkpointd.block.overlay import DiskOverlay
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, ReplicaView
@@ -91,10 +94,12 @@ class XlRestorer:
         builders: threading.Semaphore | None = None,
         allowed: Sequence[str] = (),
     ) -> None:
-        """`incoming_files`: a directory that is emptied at boot. `builders`: limits concurrent builds across all
+        """`incoming_files`: RUN_DIR/xen, which is emptied at boot. `builders`: limits concurrent builds across all
         guests. `allowed`: the secondary's allow-guest-settings.
         """
         self._domains = domains
+        self._vm_host = VmHost(domains, incoming_files, failover_log)
+        self._vm: XenSecondaryVm | None = None  # the last one; there is no warm domain until it is closed
         self._allowed = allowed
         self._incoming_files = IncomingFiles(incoming_files)
         self._failover_log = failover_log
@@ -122,6 +127,8 @@ class XlRestorer:
         """Wake the feed thread, or start one if RESTART has passed since the last failure. Never raises: the epoch is
         committed regardless of xl.
         """
+        if self._vm is not None and not self._vm.closed:
+            return
         feed = self._feed
         if feed is not None and not feed.alive:
             self._drop_failed(feed)
@@ -132,6 +139,18 @@ class XlRestorer:
                 self._feed = self._start_feed(replica)
             except (OSError, RuntimeError) as error:  # out of descriptors or threads
                 self._alarm(_no_warm_domain(error))
+
+    def secondary_vm(self, info: DomainInfo, overlay: DiskOverlay | None) -> XenSecondaryVm:
+        """See Restorer. The VM destroys the warm domain on its own thread, so that no commit waits for xl."""
+        feeds = [self._feed]
+
+        def destroy_warm_domain() -> None:
+            while feeds:
+                self._destroy(feeds.pop())
+
+        self._vm = XenSecondaryVm(self._vm_host, info, self._static, overlay, self._allowed, destroy_warm_domain)
+        self._feed, self._failed_feeds, self.alarm = None, 0, None
+        return self._vm
 
     def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
         """Start the guest: finish the warm domain, or build one from the image if that fails. Takes max_start_time() at
@@ -169,6 +188,7 @@ class XlRestorer:
                 raise
 
     def resume(self, left: FailoverRecord) -> int:
+        self._vm_host.recover(left)
         return FailoverResumer(self._domains, self._incoming_files, self._failover_log, self._limits).resume(left)
 
     def status(self) -> WarmDomainStatus:
@@ -201,6 +221,9 @@ class XlRestorer:
 
     def discard(self) -> None:
         feed, self._feed = self._feed, None
+        self._destroy(feed)
+
+    def _destroy(self, feed: Feed | None) -> None:
         if feed is None:
             return
         feed.close()

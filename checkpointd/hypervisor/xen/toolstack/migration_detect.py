@@ -16,20 +16,23 @@ _HELPER: Final = ("libxl-save-helper", "libxl-save-helper (deleted)")
 # AWAY on the source domain once the destination may be running.
 INCOMING: Final = "--incoming"
 AWAY: Final = "--migratedaway"
+# The name suffix of COLO's secondary VM, until its promotion (colo/secondary_vm.py).
+SECONDARY_VM: Final = "--secondary-vm"
 # `xl list` shows this while xl creates or destroys a domain. Destruction lasts until all memory is freed.
 NAMELESS: Final = "(null)"
 
 
 def is_guest(name: str, *, promoted: bool) -> bool:
-    """Return whether `name` is that of a guest, and not of an incoming or migrated-away copy. A promoted guest may keep
-    the INCOMING suffix if another domain has its name. Raises HypervisorError while the domain has no name.
+    """Return whether `name` is that of a guest, and not of an incoming or migrated-away copy or a secondary VM. A
+    promoted guest may keep the INCOMING suffix if another domain has its name. Raises HypervisorError while the domain
+    has no name.
     """
     if name == NAMELESS:
         raise HypervisorError(
             "xl is creating or destroying the guest's domain. Its state is not known yet. Try again when `xl list` "
             "no longer shows a domain named (null)."
         )
-    return not name.endswith((AWAY,) if promoted else (INCOMING, AWAY))
+    return not name.endswith((AWAY, SECONDARY_VM) if promoted else (INCOMING, AWAY, SECONDARY_VM))
 
 
 def helper_of(domid: int, proc: Path = PROC) -> int | None:

@@ -1,9 +1,11 @@
 """Creates and starts a domain from libxl's JSON, which `xl create` cannot read.
 
-    python -m checkpointd.hypervisor.xen.toolstack.recreate [--replace DOMID] < CONFIG
+    python -m checkpointd.hypervisor.xen.toolstack.recreate [--replace DOMID | --shell KERNEL] < CONFIG
 
 CONFIG is the "config" object of `xl list -l`. The new domid is printed to stdout, and libxl's errors to stderr. Exit
-code 3: the domain could not be created. `--replace` first destroys the guest's previous domain.
+code 3: the domain could not be created. `--replace` first destroys the guest's previous domain. `--shell` creates the
+paused shell of a secondary VM (colo/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even then,
+so that the guest boots its own kernel after a promotion.
 
 This is a separate process because libxl forks and takes over SIGCHLD. It performs both steps so that the guest is not
 lost if the calling process dies between them. libxl is called through ctypes: the functions used here take only
@@ -19,6 +21,7 @@ import sys
 from typing import Any, Final
 
 from checkpointd.hypervisor.xen import versions
+from checkpointd.hypervisor.xen.colo.shell import shell_config
 from checkpointd.util.errors import HypervisorError
 
 # Bytes for a libxl_domain_config. Its size is defined only in libxl's headers (1288 in Xen 4.17); excess is harmless.
@@ -65,6 +68,14 @@ class Libxl:
         )
         return domid.value
 
+    def store_config(self, domid: int, config: str) -> None:
+        """Replace the configuration that libxl has stored for a domain, which `xl list -l` and reboots use."""
+        data = config.encode() + b"\0"
+        self._do(
+            f"store the configuration of domain {domid}",
+            self._library.libxl_userdata_store(self._context, ctypes.c_uint32(domid), b"libxl-json", data, len(data)),
+        )
+
     def unpause(self, domid: int) -> None:
         self._do(
             f"unpause the new domain {domid}",
@@ -103,14 +114,19 @@ def lost_kib(config: str) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m checkpointd.hypervisor.xen.toolstack.recreate")
     parser.add_argument("--replace", type=int, metavar="DOMID")
-    old = parser.parse_args().replace
+    parser.add_argument("--shell", metavar="KERNEL")
+    args = parser.parse_args()
     try:
-        config = new_domain_config(sys.stdin.read())
+        config = sys.stdin.read()
+        initial = shell_config(config, args.shell) if args.shell else new_domain_config(config)
         libxl = Libxl(versions.running())
-        if old is not None:
-            libxl.destroy(old)
-        domid = libxl.create(config)
-        libxl.unpause(domid)
+        if args.replace is not None:
+            libxl.destroy(args.replace)
+        domid = libxl.create(initial)
+        if args.shell:
+            libxl.store_config(domid, config)
+        else:
+            libxl.unpause(domid)
     except (HypervisorError, ValueError, KeyError, TypeError, AttributeError) as error:
         sys.stderr.write(f"{error}\n")
         return HypervisorError.exit_code

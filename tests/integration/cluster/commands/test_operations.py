@@ -56,6 +56,7 @@ class FakeAgent:
         self.domains: list[DomainInfo] = []
         self.record = Ownership(WEB.uuid)
         self.refusal: Problem | None = None
+        self.colo_problem: Problem | None = None
         self.prepared: list[bool] = []  # `overwrite` of each request
         self.events: list[StateChange] = []
         self.purged = False
@@ -69,6 +70,7 @@ class FakeAgent:
             "cached_state": lambda: cluster.state,
             "describe_guest": self.describe_guest,
             "prepare_standby": self.prepare_standby,
+            "check_colo": lambda info: self.colo_problem,
             "pair_state": lambda uuid: pair_state(self.record),
             "purge_volumes": self.purge_volumes,
         }
@@ -222,12 +224,44 @@ def test_protect_with_bad_input_changes_nothing(cluster: FakeCluster) -> None:
     assert not any(agent.prepared for agent in cluster.agents)
 
 
+def test_protect_in_colo_mode_of_unsupported_guest_changes_nothing(cluster: FakeCluster) -> None:
+    cluster.alpha.colo_problem = Problem("colo-needs-pvh", "COLO mode supports only PVH guests.")
+    cluster.refuses("protect web --mode colo", 15, "only PVH guests")
+    assert not any(agent.prepared for agent in cluster.agents)
+    assert cluster.run("protect web")[0] == 0
+    cluster.refuses("protect web --mode colo", 15, "only PVH guests")
+    cluster.alpha.colo_problem = None
+    assert cluster.run("protect web --mode colo --on-demand")[0] == cluster.run("protect web --mode fast")[0] == 2
+    assert cluster.run("protect web --mode colo")[0] == 0
+    assert cluster.web.spec.options == {"mode": "colo"}
+    assert cluster.run("protect web --mode=")[0] == 0
+    assert cluster.web.spec.options == {}
+
+
 def test_protect_when_hosts_refuse_lists_reasons_or_uses_next(cluster: FakeCluster) -> None:
     cluster.beta.refusal = cluster.gamma.refusal = NO_SPACE
     cluster.refuses("protect web", 9, f"beta: {NO_SPACE}\n  gamma: {NO_SPACE}")
     cluster.gamma.refusal = None
     cluster.refuses("protect web --standby beta", 9, "beta cannot be the standby")
     assert cluster.run("protect web")[1].endswith("web is protected by gamma.\n")
+
+
+@pytest.mark.parametrize(
+    ("before", "line", "write"),
+    [
+        ((), "protect web --standby gamma", "add_guest"),
+        (("protect web --standby beta", "unprotect web"), "protect web --standby gamma", "update_spec"),
+        (("protect web --standby beta",), "protect web --standby gamma", "update_spec"),
+        (("protect web --standby beta",), "switchover web --to gamma", "update_spec"),
+    ],
+)
+def test_command_with_lost_write_names_host_that_keeps_volumes(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, before: tuple[str, ...], line: str, write: str
+) -> None:
+    assert not any(cluster.run(each)[0] for each in before)
+    monkeypatch.setattr(store.ClusterStore, write, lambda *_: None)  # etcd has another value
+    code, output = cluster.run(line)
+    assert (code, "gamma keeps the volumes" in output, "Nothing was changed" in output) == (22, True, False), output
 
 
 def test_protect_without_other_host_is_refused(cluster: FakeCluster) -> None:

@@ -26,8 +26,9 @@ from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UnsupportedGuestError
+from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
-from tests.support.processes import TIMEOUT, send_signal, state_of, until, with_environment
+from tests.support.processes import TIMEOUT, send_signal, state_of, until
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 MARK = "LOCAL_HOST_TEST"  # in the environment of all processes of a test

@@ -146,11 +146,11 @@ def test_timed_out_start_kills_host_process(primary: Side, secondary: Side, monk
     fd = image.memfd()
     incoming = secondary.hypervisor.prepare(info, fd)
 
-    def times_out(*_: object) -> None:
+    def times_out(*_: object, **__: object) -> None:
         raise HypervisorError("did not answer in time")
 
     with monkeypatch.context() as late:
-        late.setattr(incoming, "_request_start", times_out)
+        late.setattr("checkpointd.hypervisor.embedded.protocol.call", times_out)
         with pytest.raises(HypervisorError, match="in time"):
             incoming.start(image.context, image.devices, image.populated)
     assert incoming._process.returncode == -signal.SIGKILL

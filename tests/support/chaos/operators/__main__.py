@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import subprocess
 import sys
 from functools import partial
 from pathlib import Path
 
-from tests.support import ROOT
 from tests.support.chaos.operators.campaign import Campaign
-from tests.support.chaos.operators.machines import BOX
+from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.chaos.operators.storage import StorageCampaign
 
-INSIDE = "--inside"
 
-
-def main(arguments: list[str]) -> int:
+def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.operators", description=__doc__)
     parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
     parser.add_argument("--seed", type=int, default=1)
@@ -26,12 +21,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--bursts", type=int, help="stop after this many bursts")
     parser.add_argument("--storage", type=int, metavar="N", help="run the storage operator instead, for N operations")
     parser.add_argument("--plant", action="store_true", help="with --storage: ignore ancestry, until a write is lost")
-    parser.add_argument(INSIDE, action="store_true", help=argparse.SUPPRESS)
-    options = parser.parse_args(arguments)
-    if not options.inside:
-        command = [*BOX, sys.executable, "-m", "tests.support.chaos.operators", INSIDE, *arguments]
-        path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
-        return subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode
+    options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
     with (options.directory / "timeline").open("w", buffering=1) as timeline:
         log = partial(print, file=timeline)
@@ -45,4 +35,4 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

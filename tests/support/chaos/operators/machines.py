@@ -5,6 +5,7 @@ Run this module inside private namespaces (see BOX), because it creates the oute
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import shutil
@@ -22,6 +23,7 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.demo.rig import Daemon
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
+from tests.support import ROOT
 from tests.support.lab import requirements
 from tests.support.processes import TIMEOUT, state_of, until
 
@@ -52,6 +54,17 @@ DROP_ALL = "rate 8bit burst 1 latency 1ms"
 
 def run(*argv: str) -> None:
     subprocess.run(argv, check=True, stdout=subprocess.DEVNULL)
+
+
+def parse_in_box(parser: argparse.ArgumentParser) -> argparse.Namespace:
+    """Parse the arguments of this program. Outside BOX, run the program again inside, and exit with its exit code."""
+    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if not options.inside:
+        command = [*BOX, sys.executable, *sys.orig_argv[1:], "--inside"]
+        path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+        sys.exit(subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode)
+    return options
 
 
 def unsupported_reason() -> str:

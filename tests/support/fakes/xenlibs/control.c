@@ -141,6 +141,10 @@ int xc_domain_hvm_getcontext(struct xen_ctrl *c, uint32_t domid, uint8_t *buffer
 {
     if (!buffer)
         return CONTEXT_BYTES + 5;
+    if (guest.shell) {
+        memcpy(buffer, guest.context, guest.context_size);
+        return (int)guest.context_size;
+    }
     memset(buffer, 0xc7, size);
     return CONTEXT_BYTES;
 }
@@ -164,7 +168,7 @@ int xc_hvm_param_get(struct xen_ctrl *c, uint32_t domid, uint32_t index, uint64_
 {
     static const uint64_t params[64] = { [1] = 0xfeffc, [17] = 0xfefff };
 
-    *value = index == 0 ? guest.drivers : index == 14 ? guest.sleeps : params[index];
+    *value = index == 0 ? guest.drivers : index == 14 ? guest.sleeps : guest.shell ? guest.params[index] : params[index];
     return 0;
 }
 

@@ -6,6 +6,7 @@
 #define DOMID 4
 #define VCPUS 2
 #define MAX_PFNS 4096
+#define PARAMS 40
 
 /* The guest's reaction to a suspend request. STOPS_UNANSWERED: it suspends for an earlier, acknowledged one. */
 enum manner { STOPS, ANSWERS_ONLY, IGNORES, STOPS_UNANSWERED };
@@ -60,6 +61,19 @@ struct guest {
     int fail_event;     /* errno of handling an event */
     int free_ports;     /* of dom0 */
     int fail_destroy;   /* errno of destroying it */
+
+    /* rollback */
+    bool shell;           /* its pages may be mapped writable, and `params` and `context` are in use */
+    uint64_t max_pages;
+    uint64_t shared_info; /* the pfn at which the guest has put that page; 0: none */
+    bool blocked[VCPUS];
+    int last_port;
+    unsigned store_port;  /* of the last XS_INTRODUCE */
+    uint64_t params[PARAMS], tsc_nsec;
+    uint8_t context[1000];
+    uint32_t context_size, policy_entries;
+    bool grants_v2;
+    uint64_t grants[1024]; /* two frames of version 1 entries, with the flags in bits 15-0 */
 };
 extern struct guest guest;
 
@@ -81,6 +95,8 @@ unsigned fake_unread_events(void);
 /* The first 8 bytes of a page; -1: unpopulated. */
 int64_t fake_value(uint64_t pfn);
 void fake_write(uint64_t pfn, int64_t value);
+/* The page itself; NULL: unpopulated. */
+uint8_t *fake_page(uint64_t pfn);
 /* Remove a page without an invalidation request. */
 void fake_take(uint64_t pfn);
 /* Add a page that contains `value`. False: the pfn is populated, or no frame is free. */

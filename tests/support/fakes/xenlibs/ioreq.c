@@ -145,6 +145,10 @@ struct xen_memory_resource *xenforeignmemory_map_resource(struct xen_memory *m, 
                                                           unsigned id, unsigned long frame, unsigned long nr,
                                                           void **base, int prot, int flags)
 {
+    if (type == 1 && frame == 0 && nr * PAGE == sizeof guest.grants) {
+        *base = guest.grants;
+        return HANDLE;
+    }
     if (!guest.server || type != 0 || frame != 1 || nr != 1 || prot != (PROT_READ | PROT_WRITE)) {
         errno = ENOENT;
         return NULL;

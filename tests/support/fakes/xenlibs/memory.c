@@ -18,7 +18,7 @@ static uint8_t *frames; /* our own view of it */
 static uint64_t nr_frames;
 static int64_t p2m[MAX_PFNS];     /* frame, or -1 */
 static uint32_t uses[MAX_FRAMES]; /* references to a frame: the p2m's, and one of each mapping that pins it */
-static struct { uint8_t *base; uint32_t count; int64_t frame[CK_EXTENT_PAGES]; } maps[MAPS];
+static struct { uint8_t *base; uint32_t count; int64_t frame[2 * CK_EXTENT_PAGES]; } maps[MAPS];
 
 static void use(int64_t frame)
 {
@@ -171,7 +171,7 @@ void *xenforeignmemory_map(struct xen_memory *m, uint32_t domid, int prot, size_
 {
     int i = 0;
 
-    if (guest.fail_map || prot != PROT_READ) {
+    if (guest.fail_map || (prot != PROT_READ && !guest.shell)) {
         errno = guest.fail_map ? guest.fail_map : EINVAL;
         guest.fail_map = 0;
         return NULL;
@@ -189,7 +189,7 @@ void *xenforeignmemory_map(struct xen_memory *m, uint32_t domid, int prot, size_
         if (frame < 0)
             continue;
         use(frame);
-        mmap(maps[i].base + p * PAGE, PAGE, PROT_READ, MAP_SHARED | MAP_FIXED, memory, frame * PAGE);
+        mmap(maps[i].base + p * PAGE, PAGE, prot, MAP_SHARED | MAP_FIXED, memory, frame * PAGE);
     }
     guest.mapped++;
     meanwhile(MAP);

@@ -7,6 +7,7 @@
  *   memory.c   libxenforeignmemory and page types, with frames that mappings pin
  *   ioreq.c    libxendevicemodel and libxenevtchn: the ioreq server, and the vCPUs that block on it
  *   store.c    libxenstore
+ *   rollback.c the calls that only a rollback makes
  *
  * A test either loads the fake by name as the backend does (dom0.py), or links it with parts of the backend (pause.c,
  * p2m.c). Each library has one guest, so handles carry no information. Nothing blocks except a vCPU that waits for its
@@ -69,7 +70,6 @@ void fake_react(void);
 /* memory.c */
 void fake_memory_reset(uint64_t nr_frames);
 bool fake_has_page(uint64_t pfn);
-uint8_t *fake_page(uint64_t pfn);
 /* Remove the page from the p2m, and return its frame, which stays charged until released. -1: unpopulated. */
 int64_t fake_page_out(uint64_t pfn);
 void fake_release_frame(int64_t frame);

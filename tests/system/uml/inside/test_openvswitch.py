@@ -105,7 +105,7 @@ def output(net: Network, tmp_path: Path) -> Iterator[NetworkOutput]:
         for here, there in ((1, 2), (2, 1)):
             net.dom0.run("ovs-dpctl", "add-flow", switch, f"in_port({here}),eth(),{kind}", str(there))
     assert check_interfaces([VIF]) == {}
-    made = NetworkOutput([VIF], state.path_of(tmp_path, 1), 1 << 20, uuid="8a5e", domid=1, name="web")
+    made = NetworkOutput({VIF: 0}, state.path_of(tmp_path, 1), 1 << 20, uuid="8a5e", domid=1, name="web")
     yield made
     made.close()
 

@@ -130,7 +130,8 @@ int main(int argc, char **argv) {
         perror("serve PORT BEACONS");
         return 1;
     }
-    start(beacon, (void *)(intptr_t)atoi(argv[2]));
+    if (atoi(argv[2]) > 0)
+        start(beacon, (void *)(intptr_t)atoi(argv[2]));
     for (;;) {
         int connection = accept(listener, NULL, NULL);
         if (connection >= 0)

@@ -51,7 +51,7 @@ enum {
 /* ns between two wakeups of a busy worker. Under emulation each wakeup flushes the host's TLB: with one per ms, dom0
  * ran at half speed. */
 #define STEP 20000000ull
-#define IDLE_STEP 100000000ull
+#define IDLE_STEP 100000000ull /* for a worker with at most one write in that time */
 #define SWEEP_AT_ONCE 16      /* minimum pages checked between two clock reads */
 
 struct worker {
@@ -167,7 +167,7 @@ static uint64_t elapsed(struct worker *w, uint64_t *t) {
 
 static void *work(void *argument) {
     struct worker *w = argument;
-    uint64_t step = w->rate > 0 ? STEP : IDLE_STEP;
+    uint64_t step = w->rate * IDLE_STEP > SECOND ? STEP : IDLE_STEP;
     size_t swept = 0;
     uint64_t t = now(), sweep_at = t, wake = t, busy = 0;
     double due = 0; /* writes that are due */

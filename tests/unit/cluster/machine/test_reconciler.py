@@ -314,11 +314,12 @@ def test_removed_host_boots_nothing() -> None:
 def test_candidates_are_ordered_by_preference_volumes_and_memory() -> None:
     current = view(ALONE)
     current = replace(current, peers={B.id: IDLE, C.id: replace(IDLE, free_memory=9 * GIB)})
-    assert placement.candidates(current, UUID) == [C, B]
+    assert placement.Placement(current).candidates(UUID) == [C, B]
     current = with_peer(current, B, has_volumes=True)
-    assert placement.candidates(current, UUID) == [B, C]
+    assert placement.Placement(current).candidates(UUID) == [B, C]
     guests = {UUID: Guest(replace(SPEC, preferred_standby=C.id), ALONE)}
-    assert placement.candidates(replace(current, cluster=replace(current.cluster, guests=guests)), UUID) == [C, B]
+    changed = replace(current, cluster=replace(current.cluster, guests=guests))
+    assert placement.Placement(changed).candidates(UUID) == [C, B]
 
 
 def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
@@ -329,7 +330,7 @@ def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
         replace(current, peers={C.id: IDLE}),
         replace(current, peers={B.id: HostReport(), C.id: IDLE}),
     ):
-        assert placement.candidates(without_b, UUID) == [C]
+        assert placement.Placement(without_b).candidates(UUID) == [C]
 
 
 def test_refusing_hosts_are_asked_in_turn_with_a_back_off() -> None:

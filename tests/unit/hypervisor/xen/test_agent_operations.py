@@ -91,6 +91,8 @@ def settled(hypervisor: XenHypervisor, clock: SimpleNamespace) -> LocalGuest | N
         ("shop--incoming", PAUSED, True, DomainState.ABSENT),
         ("shop--incoming", 0, False, DomainState.RUNNING),  # promoted while another domain had its name
         ("shop--migratedaway", 0, False, DomainState.ABSENT),
+        ("shop--secondary-vm", 0, False, DomainState.ABSENT),
+        ("shop--secondary-vm", PAUSED, True, DomainState.ABSENT),
     ],
 )
 def test_guests_classifies_domain(
@@ -106,6 +108,16 @@ def test_guests_classifies_domain(
     dom0.guest.flags, dom0.guest.unstarted = flags, unstarted
     assert state(hypervisor) is expected
     assert not (tmp_path / "xl.log").exists()
+
+
+def test_secondary_vm_is_never_found_as_the_guest(dom0: Dom0, hypervisor: XenHypervisor) -> None:
+    dom0.put(NAME, "shop")
+    (info,) = hypervisor.domains()
+    dom0.put(NAME, "shop--secondary-vm")
+    assert hypervisor.domains() == []
+    assert not hypervisor.is_guest(replace(info, name="shop--secondary-vm"), promoted=True)
+    with pytest.raises(NoSuchDomainError):
+        hypervisor.attach(DOMID)
 
 
 def test_guests_ignores_warm_domain_until_it_is_started(dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path) -> None:

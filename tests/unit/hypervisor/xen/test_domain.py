@@ -313,7 +313,7 @@ def test_xen_error_in_monitor_is_engine_failure_and_not_guest_problem(
     """The engine is restarted after an internal failure, but not if the guest itself cannot be protected."""
     attached = attach()
     monkeypatch.setattr(domains, "devices_of", Mock(side_effect=HypervisorError("no memory for a hypercall")))
-    plug(dom0)
+    dom0.put(f"/libxl/{DOMID}/device", "")  # adds no device, which a check that is already running would report
     assert reported(attached) is None
     with pytest.raises(HypervisorError, match="no memory for a hypercall"):
         attached.domain.ended()

@@ -17,6 +17,7 @@ from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.xen.devices import Device
 from checkpointd.hypervisor.xen.vifs import vifs_among
 from checkpointd.net import state, tc
+from checkpointd.net.packet_mirror import MAX_RECORD, RecordKind, decode_records
 from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.fakes.dom0 import UUID, Attached, Dom0
 from tests.support.fakes.libxen import DOMID
@@ -119,6 +120,21 @@ def test_packet_is_released_with_its_epoch(dom0: Dom0, attach: Callable[..., Att
     assert datagrams.received()[1:] == ["in epoch 1"]
     domain.output.unplug()
     until(lambda: datagrams.received()[2:], "the second")
+
+
+@pytest.mark.parametrize(("name", "devid"), [(VIF, 3), (f"{VIF}-emu", 3), (f"vif{DOMID}.12", 12)])
+def test_mirror_records_name_the_devid(
+    dom0: Dom0, attach: Callable[..., Attached], net: Network, name: str, devid: int
+) -> None:
+    plug(dom0, 3, vifname=VIF)
+    if name != VIF:
+        net.plug(net.guest, name, "eth1", "00:16:3e:00:00:09", bridged=False)
+    with in_dom0(net, attach().domain.output.open_mirror) as mirror, net.dom0.wire(name) as sender:
+        mirror.settimeout(TIMEOUT)
+        sender.send(FRAME)
+        while not (message := mirror.recv(MAX_RECORD)).endswith(FRAME):
+            pass
+    assert [(record.kind, record.interface) for record in decode_records(message)] == [(RecordKind.INPUT, devid)]
 
 
 def is_buffered(index: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from checkpointd.primary.machine.scheduler import (
     LONGEST_NS,
     SHORTEST_NS,
     AddedLatency,
+    Colo,
     Fixed,
     IntervalPolicy,
     MaxOverhead,
@@ -372,3 +374,61 @@ def test_on_demand_respects_max_overhead(pause_ms: int) -> None:
         scheduler.taken(start + pause_ms * MS, pause_ms * MS, 0)
         scheduler.request(Trigger.OUTPUT_WAITS, start + pause_ms * MS)
     assert 200 * pause_ms * MS <= 0.05 * scheduler.next_start
+
+
+def colo_intervals(fill_per_s: float, ack_ns_per_s: int) -> list[int]:
+    """Return the times between 20 checkpoints in COLO mode, for a guest that dirties memory at a constant rate."""
+    scheduler, starts = Scheduler(Colo(100 * MS, 10 * S), 0), [0]
+    scheduler.acked(MS, 0)
+    scheduler.stretch(50 * MS, 0)
+    for _ in range(20):
+        now = scheduler.next_start
+        seconds = (now - starts[-1]) / S
+        starts.append(now)
+        scheduler.start(now)
+        scheduler.taken(now, 0, seconds * fill_per_s)
+        scheduler.acked(MS + round(seconds * ack_ns_per_s), now)
+    return [after - before for before, after in itertools.pairwise(starts)]
+
+
+@pytest.mark.parametrize(
+    ("fill_per_s", "ack_ns_per_s", "expected_ns"), [(0.01, MS, 10 * S), (0.3, MS, 2 * S), (0.01, 100 * MS, S // 2)]
+)
+def test_colo_interval_keeps_epochs_within_arena_and_transfer_time(
+    fill_per_s: float, ack_ns_per_s: int, expected_ns: int
+) -> None:
+    assert colo_intervals(fill_per_s, ack_ns_per_s)[3:] == pytest.approx([expected_ns] * 17, rel=0.01)
+
+
+def test_colo_expensive_epoch_or_end_of_colo_advances_planned_checkpoint() -> None:
+    scheduler = Scheduler(Colo(100 * MS, 10 * S), 0)
+    scheduler.acked(MS, 0)
+    scheduler.stretch(50 * MS, 0)
+    scheduler.start(10 * S)
+    scheduler.taken(10 * S, 0, 0.1)
+    assert scheduler.next_start == 20 * S
+    scheduler.acked(501 * MS, 10 * S)  # ten times too long
+    assert scheduler.next_start == 11 * S
+    scheduler.stretch(None, 10 * S)
+    assert scheduler.next_start == 10 * S + 100 * MS
+
+
+@pytest.mark.parametrize(("requested", "expected_ns"), [(False, 10 * S), (True, MS)])
+def test_colo_start_postpones_only_a_periodic_checkpoint(requested: bool, expected_ns: int) -> None:
+    scheduler = Scheduler(Colo(100 * MS, 10 * S), 0)
+    scheduler.start(0)
+    scheduler.taken(0, 0, 0.0)
+    scheduler.acked(MS, MS)
+    if requested:
+        scheduler.request(Trigger.DISKS_FULL, MS)
+    scheduler.stretch(50 * MS, MS)
+    assert scheduler.next_start == expected_ns
+
+
+@pytest.mark.parametrize("trigger", [Trigger.OUTPUT_LATE, Trigger.DIVERGED])
+def test_colo_repeated_trigger_does_not_hasten_the_retry_of_a_failed_checkpoint(trigger: Trigger) -> None:
+    scheduler = Scheduler(Colo(100 * MS, 10 * S), 0)
+    scheduler.start(S)
+    scheduler.failed(S)
+    scheduler.request(trigger, S)
+    assert scheduler.next_start == S + 100 * MS

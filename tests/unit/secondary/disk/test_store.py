@@ -7,13 +7,14 @@ import os
 from collections import Counter
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.block import superblock
 from checkpointd.block.superblock import DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.block.write_set import RUN, Extent, WriteSet
 from checkpointd.secondary.disk import (
     DirectFile,
     DiskFailedError,
@@ -26,7 +27,6 @@ from checkpointd.secondary.disk import (
     make_journal,
 )
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
-from checkpointd.secondary.disk.merge_writes import RUN, Extent, WriteSet
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.util.domain_info import DISKS_MAX
 from checkpointd.util.errors import StateError
@@ -44,8 +44,10 @@ from tests.support.chaos.power_cuts import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
+    from checkpointd.block.overlay import DiskOverlay
     from checkpointd.secondary.disk.files import File
     from checkpointd.wire.frames import BytesLike
 
@@ -61,15 +63,18 @@ PLANTED = 200  # the most scenarios until a planted bug is found; the rarest sho
 def test_power_cut_leaves_complete_epoch_or_inconsistent_state(errors: float) -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
     undone: Counter[UndoState] = Counter()
+    merges: Counter[int] = Counter()
     resumed = 0
-    for seed in range(SCENARIOS):
+    for seed in range(2 * SCENARIOS):  # with errors, the rarest state below shows in one of twenty
         scenario = PowerCutScenario(seed, errors=errors)
         scenario.play()
         seen += scenario.seen
         undone += scenario.undone
         resumed += scenario.resumed
+        merges += scenario.merges
     assert undone.keys() == set(UndoState)
     assert resumed
+    assert len(merges) > 1
     assert seen.keys() >= {
         (DiskState.UNKNOWN, True),
         (DiskState.INCONSISTENT, True),
@@ -107,11 +112,43 @@ def test_planted_missing_sync_is_found(skip_sync: str) -> None:
 
 def test_planted_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "digest", lambda _: bytes(32))
-    assert any(is_found(seed) for seed in range(PLANTED))
+
+    def recovers_wrong_content(seed: int) -> bool:
+        try:
+            return is_found(seed)
+        except IndexError:  # a torn extent table names no disk, so nothing is recovered
+            return False
+
+    assert any(map(recovers_wrong_content, range(PLANTED)))
 
 
 def test_planted_write_in_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskStore, "_write_ahead", lambda _, __: None)
+    assert any(is_found(seed) for seed in range(PLANTED))
+
+
+def test_planted_merge_without_journal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    merge = DiskStore.merge
+
+    def in_place(store: DiskStore, *arguments: Any) -> None:
+        store.sync()
+        with monkeypatch.context() as planted:
+            planted.setattr(DiskStore, "_write_ahead", lambda _, __: None)
+            merge(store, *arguments)
+
+    monkeypatch.setattr(DiskStore, "merge", in_place)
+    assert any(is_found(seed) for seed in range(PLANTED))
+
+
+def test_planted_merge_before_its_record_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    merge = DiskStore.merge
+
+    def records_late(store: DiskStore, overlay: DiskOverlay, will_merge: Callable[[list[WriteSet]], None]) -> None:
+        layers = overlay.seal()
+        merge(store, overlay, lambda _: None)
+        will_merge(layers)
+
+    monkeypatch.setattr(DiskStore, "merge", records_late)
     assert any(is_found(seed) for seed in range(PLANTED))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import pytest
@@ -13,7 +14,9 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import ClusterMachine, SecondaryState, invariants
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
+from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.util.problem import Problem
+from tests.support.fakes.secondary_vm_model import VmModel
 from tests.support.rigs.secondary_machine import (
     POLICY,
     RESTART,
@@ -157,6 +160,7 @@ class Model:
         for step in machine.handle(event):
             assert not isinstance(step, ev.ProbePeer | ev.FencePeer | ev.RequireOverride | ev.StoreTerm)
             assert not (isinstance(step, ev.Reply) and machine.term in self.claimed), step
+            self.check(step)
             match step:
                 case ev.SendAck(epoch):
                     self.acked = (machine.term, epoch)
@@ -170,6 +174,9 @@ class Model:
             if isinstance(step, ev.Commit | ev.StoreClaim | ev.StartGuest | ev.ResumeFailover):
                 self.jobs.append(step)
         assert invariants.violation(machine) is None
+
+    def check(self, step: ev.Instruction) -> None:
+        """For the further checks of a subclass."""
 
     def finish_job(self) -> None:
         fails, stored = self.random.random() < 0.1, self.record.cluster
@@ -234,3 +241,70 @@ def test_model_claim_ends_replies_and_only_last_acked_epoch_starts() -> None:
             model.step()
         starts += model.starts
     assert starts > 60, "the schedules reach promotions"
+
+
+class ColoModel(Model):
+    """The same host with a secondary VM, and an operator who forces some failovers."""
+
+    def __init__(self, seed: int, reached: Counter[str]) -> None:
+        super().__init__(seed)
+        self.reached = reached
+        self.vm = VmModel(self.machine, self.handle, reached)
+
+    def handle(self, event: ev.SecondaryEvent) -> None:
+        if self.vm.replica is not self.machine:  # the process has restarted
+            self.vm = VmModel(self.machine, self.handle, self.reached)
+        vm = self.vm
+        if isinstance(event, ev.ClaimRequested) and event.forced and self.machine.can_force:
+            vm.loss_accepted = vm.loss_reported
+        elif isinstance(event, ev.HandoverReceived) and event.in_session and event.epoch == vm.acked:
+            vm.supersede()  # the primary has paused the guest at that checkpoint
+        elif isinstance(event, ev.GuestStarted) and self.machine.state is SecondaryState.PROMOTING:
+            vm.started()
+        super().handle(event)
+        vm.follow()
+
+    def check(self, step: ev.Instruction) -> None:
+        self.vm.check(step)
+
+    def finish_job(self) -> None:
+        job = self.jobs[0] if self.jobs else None
+        current = self.machine.is_promoting_vm  # otherwise the job is obsolete, and the replica is dropped after it
+        if isinstance(job, ev.StoreClaim) and current and not self.vm.flush(job):
+            self.jobs.pop(0)
+            self.handle(ev.ClaimFailed(job.term, "the VM has ended", self.now))
+        elif isinstance(job, ev.StartGuest) and current and self.vm.loses_memory(job):
+            self.jobs.pop(0)
+            lost = vm_lost_in_promotion("it has crashed")
+            self.handle(ev.StartFailed(str(lost), self.now, memory_lost=lost))
+            assert self.machine.reason == lost, "the operator must boot the guest, not wait for a retry"
+        else:
+            super().finish_job()
+
+    def step(self) -> None:
+        super().step()
+        self.handle(ev.GuestPolled(True, self.now))  # has no effect but to notice a restart
+        match self.random.randrange(24):
+            case 0 | 1 if self.machine.is_promoting_vm:
+                self.vm.end(noticed=True)
+            case 0 | 1 | 2 | 3 | 4 | 5 | 6 | 7:
+                self.vm.run_and_match(self.epoch)
+            case 8 | 9:
+                self.vm.finish_job(good=self.random.random() < 0.8)
+            case 10:
+                self.vm.match()
+            case 11:
+                self.vm.request(self.random.choice([0, self.epoch]))
+            case 12:
+                self.vm.end(noticed=self.random.random() < 0.5)
+            case 13 | 14 if self.vm.loss_reported or self.random.random() < 0.2:
+                self.handle(ev.ClaimRequested(self.machine.term, forced=True))
+
+
+def test_colo_model_promotes_only_a_copy_with_all_released_output() -> None:
+    reached: Counter[str] = Counter()
+    for seed in range(80):
+        model = ColoModel(seed, reached)
+        for _ in range(300):
+            model.step()
+    assert {*reached} == {"vm", "checkpoint", "forced checkpoint", "memory lost"}

@@ -74,7 +74,7 @@ def test_violation_with_unreachable_primary_requires_override() -> None:
     assert secondary.awaits_fence, "an override is accepted"
     for attempt in (2, 3):
         (fence,) = feed(secondary, timeout(attempt * RETRY_NS))
-        assert fence == ev.RequireOverride(attempt, suspect=secondary.suspect)
+        assert fence == ev.RequireOverride(attempt, defects=secondary.defects)
         assert "Internal error" in str(secondary.suspect)
         feed(secondary, ev.FenceDone(attempt, NOT_FENCED, attempt * RETRY_NS))
     feed(secondary, timeout(9 * SECOND))
@@ -100,11 +100,11 @@ def test_violation_during_fence_keeps_replica_and_requires_override() -> None:
     feed(secondary, ev.GuestPolled(False, 0))
     secondary.pending.clear()
     out = feed(secondary, ev.FenceDone(2, FENCED, 0))
-    assert out == [ev.RequireOverride(3, suspect=secondary.suspect)]
+    assert out == [ev.RequireOverride(3, defects=secondary.defects)]
     assert secondary.awaits_fence
     assert refused(feed(secondary, ev.MessageReceived(1))) == ["active"], "sent before the fence"
     feed(secondary, ev.FenceDone(3, NOT_FENCED, 0))
-    assert feed(secondary, timeout(RETRY_NS)) == [ev.RequireOverride(4, suspect=secondary.suspect)]
+    assert feed(secondary, timeout(RETRY_NS)) == [ev.RequireOverride(4, defects=secondary.defects)]
     assert of_kind(ev.StoreTerm, feed(secondary, ev.FenceDone(4, FENCED, RETRY_NS)))
 
 
@@ -124,7 +124,7 @@ def test_violation_abandons_pending_commits_but_failed_audit_counts(good: bool) 
     feed(secondary, timeout(), ev.ProbeDone(1, DEAD, 0))
     secondary.failover.step = FailoverStep.NONE
     feed(secondary, ev.GuestPolled(False, 0))
-    assert feed(secondary, timeout(RETRY_NS)) == [ev.RequireOverride(2, suspect=secondary.suspect)]
+    assert feed(secondary, timeout(RETRY_NS)) == [ev.RequireOverride(2, defects=secondary.defects)]
     feed(secondary, ev.FenceDone(2, NOT_FENCED, RETRY_NS), committed(2) if good else committed(2, 77))
     assert state(secondary) is (SecondaryState.FAILED if good else SecondaryState.INVALIDATED)
     assert secondary.committed == (2 if good else None)

@@ -5,19 +5,30 @@ The model records independently what was acked, committed, fenced and stored, an
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState, handover
 from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import HandoverOutcome
+from tests.support.fakes.secondary_vm_model import VmModel
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SECOND = 1_000_000_000
@@ -332,6 +343,10 @@ class Model(RuleBasedStateMachine):
         heads = [thread[0] for thread in threads if thread]
         job = heads[which % len(heads)]
         process.jobs.remove(job)
+        self.complete(job, good, view, another)
+
+    def complete(self, job: ev.Instruction, good: bool, view: tuple[bool | None, bool | None], another: bool) -> None:
+        process = self.process
         match job:
             case ev.Commit(epoch) if good:
                 owed = epoch in process.acked
@@ -535,3 +550,94 @@ Model.TestCase.settings = settings(
     suppress_health_check=[HealthCheck.too_slow],
 )
 TestSecondaryModel = Model.TestCase
+
+
+class ColoModel(Model):
+    """The same world with a secondary VM, which has vouched at the start."""
+
+    def __init__(self, reached: Counter[str]) -> None:
+        super().__init__()
+        self.reached = reached
+        self.attempt = 0
+        self.override_covers_loss = False  # of the last RequireOverride
+
+    def stand_by(self) -> None:
+        self.vm = VmModel(self.process.machine, self.feed, self.reached)
+        super().stand_by()
+        self.vm_vouches()
+
+    @rule()
+    def vm_vouches(self) -> None:
+        self.attempt += 1
+        self.vm.run_and_match(self.attempt)
+
+    @rule(what=st.sampled_from(["job", "job", "failed job", "match", "stop", "end", "unnoticed end"]))
+    def vm_step(self, what: str) -> None:
+        if what == "match":
+            self.vm.match()
+        elif what == "stop":
+            self.vm.request(0)
+        elif what.endswith("end"):
+            self.vm.end(noticed=what == "end")
+        else:
+            self.vm.finish_job(good=what == "job")
+
+    @rule(jobs=st.integers(0, 3), noticed=st.booleans())
+    def vm_ends_during_failover(self, jobs: int, noticed: bool) -> None:
+        self.timeout(2 * RESTART)
+        for _ in range(jobs):
+            if self.process.jobs:
+                self.job_done(which=0, good=True, view=(False, False))
+        self.vm.end(noticed=noticed)
+
+    def complete(self, job: ev.Instruction, good: bool, view: tuple[bool | None, bool | None], another: bool) -> None:
+        process, vm = self.process, self.vm
+        if isinstance(job, ev.RequireOverride) and good:
+            vm.loss_accepted = self.override_covers_loss
+        if isinstance(job, ev.RequireOverride) and process.fenced:
+            self.feed(ev.FenceDone(job.attempt, FenceResult(good, "so"), self.now, no_override=not good))
+        elif isinstance(job, ev.StoreTerm) and not vm.flush(job):
+            self.feed(ev.TermFailed("the VM has ended", self.now))
+        elif isinstance(job, ev.StartGuest) and vm.loses_memory(job):
+            process.replica, process.owed = None, False
+            lost = vm_lost_in_promotion("it has crashed")
+            self.feed(ev.StartFailed(str(lost), self.now, memory_lost=lost))
+            assert process.machine.reason == lost, "the operator must boot the guest, not wait for a retry"
+        else:
+            if isinstance(job, ev.StartGuest) and good:
+                vm.started()
+            super().complete(job, good, view, another)
+
+    def feed(self, event: ev.SecondaryEvent) -> None:
+        super().feed(event)
+        self.vm.follow()
+
+    def check(self, step: ev.Instruction) -> None:
+        process = self.process
+        if isinstance(step, ev.SendVouch):
+            assert not any((process.needs_resync, process.invalidated, process.fencing, process.fenced))
+        if isinstance(step, ev.StoreTerm) and step.handover is not None:
+            self.vm.supersede()  # the primary has paused the guest at that checkpoint
+        if isinstance(step, ev.RequireOverride):
+            self.override_covers_loss = self.vm.loss_reported and bool(step.defects)
+        self.vm.check(step)
+        if not (isinstance(step, ev.RequireOverride) and process.fenced and self.vm.loss_reported):
+            super().check(step)
+
+
+@pytest.mark.parametrize("noticed", [True, False])
+@pytest.mark.parametrize("jobs", range(4))
+def test_vm_ending_at_each_failover_step_starts_checkpoint_only_before_merge(jobs: int, noticed: bool) -> None:
+    """The jobs are the probe, the fence, and the merge with the term. The model's operator forces every failover."""
+    model = ColoModel(Counter())
+    model.begin()
+    model.vm_ends_during_failover(jobs, noticed)
+    model.time_out_until_failover()
+    assert {*model.reached} == ({"forced checkpoint"} if jobs < 3 else {"vm", "memory lost"})
+
+
+def test_colo_model_promotes_only_a_copy_with_all_released_output() -> None:
+    reached: Counter[str] = Counter()
+    limits = settings(Model.TestCase.settings, max_examples=120, stateful_step_count=25)
+    run_state_machine_as_test(lambda: ColoModel(reached), settings=limits)  # type: ignore[arg-type]  # any factory works
+    assert {*reached} == {"vm", "checkpoint", "forced checkpoint", "memory lost"}

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -121,6 +122,7 @@ def test_destroy_reports_failure_and_timeout(
     script(tmp_path / "xl", body)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     domains = xen_domains.LocalXenDomains.__new__(xen_domains.LocalXenDomains)  # destroy() needs no Xen
+    monkeypatch.setattr(domains, "_store", SimpleNamespace(read={"/local/domain/7/name": "web"}.get), raising=False)
     limit = 0.3 if "600" in body else 20.0
     if not message:
         domains.destroy(7, limit)

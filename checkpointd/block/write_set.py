@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from checkpointd.wire.frames import BytesLike
-
 RUN: Final = 1 << 20  # the most bytes that runs() joins; larger writes are no faster
 _ZEROS: Final = bytes(RUN)
 
@@ -22,7 +20,7 @@ class Write:
     disk: str  # the guest's name for it, such as xvda
     offset: int  # bytes, as are all lengths here
     length: int
-    data: BytesLike | None  # None: zeros
+    data: bytes | bytearray | memoryview | None  # None: zeros
 
 
 class Extent(NamedTuple):
@@ -77,15 +75,15 @@ class WriteSet:
         extents = self._disks.get(disk, [])
         return bisect_right(extents, start, key=_end) < bisect_left(extents, end, key=_start)
 
+    def within(self, disk: str, start: int, end: int) -> list[Extent]:
+        """Return the parts of the writes that are in this range of a disk."""
+        extents = self._disks.get(disk, [])
+        found = extents[bisect_right(extents, start, key=_end) : bisect_left(extents, end, key=_start)]
+        return [extent.cut(max(extent.start, start), min(extent.end, end)) for extent in found]
+
     def overlaid(self, disk: str, content: bytes) -> bytearray:
         """Return the head of a disk after these writes. `content`: the same bytes before them."""
-        result = bytearray(content)
-        for start, end, data in self._disks.get(disk, []):
-            length = min(end, len(content)) - start
-            if length <= 0:
-                break
-            result[start : start + length] = bytes(length) if data is None else data[:length]
-        return result
+        return apply_extents(bytearray(content), 0, self.within(disk, 0, len(content)))
 
     def update(self, later: WriteSet) -> None:
         """Add later writes, which replace any data that they overlap."""
@@ -96,12 +94,12 @@ class WriteSet:
         for disk, extent in later:
             self.add(disk, extent)
 
-    def runs(self) -> Iterator[tuple[str, int, BytesLike]]:
+    def runs(self) -> Iterator[tuple[str, int, bytes | bytearray | memoryview]]:
         """Yield the writes as disk, offset and data. Adjacent extents are joined, because up to some size a write takes
         the same time regardless of its length.
         """
         for disk, extents in self._disks.items():
-            joined: list[BytesLike] = []
+            joined: list[bytes | bytearray | memoryview] = []
             start = end = 0
             for at, data in _pieces(extents):
                 if at != end or end - start + len(data) > RUN:
@@ -112,6 +110,13 @@ class WriteSet:
                 end = at + len(data)
             if joined:
                 yield disk, start, b"".join(joined)
+
+
+def apply_extents(content: bytearray, offset: int, extents: Iterable[Extent]) -> bytearray:
+    """Apply extents, in order, to the part of a disk that starts at `offset` and contains them. Returns `content`."""
+    for start, end, data in extents:
+        content[start - offset : end - offset] = bytes(end - start) if data is None else data
+    return content
 
 
 def _start(extent: Extent) -> int:
@@ -126,7 +131,7 @@ def _size(extents: Iterable[Extent]) -> int:
     return sum(len(extent.data) for extent in extents if extent.data is not None)
 
 
-def _pieces(extents: list[Extent]) -> Iterator[tuple[int, BytesLike]]:
+def _pieces(extents: list[Extent]) -> Iterator[tuple[int, bytes | bytearray | memoryview]]:
     """Yield extents as offset and data. A long run of zeros is split into pieces that share one buffer."""
     for start, end, data in extents:
         if data is not None:

@@ -1,0 +1,210 @@
+"""The process of an embedded guest's secondary VM (COLO). secondary_vm.py starts and controls it.
+
+The VM repeats the steps of the primary VM. Each mirrored input names its step, and the VM never runs ahead of the
+mirror, so both produce the same replies. It has no domain directory and no address, and it exits with the secondary.
+After a promotion the process is an ordinary guest host, on the VM's memory.
+"""
+
+from __future__ import annotations
+
+import codecs
+import json
+import os
+import select
+import socket
+import struct
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.embedded import incoming, protocol
+from checkpointd.hypervisor.embedded.host import HostConfig
+from checkpointd.hypervisor.embedded.lib import check, ffi, lib
+from checkpointd.hypervisor.embedded.records import GuestContext
+from checkpointd.hypervisor.embedded.volume import BLOCK
+from checkpointd.util import codec, failpoints
+from checkpointd.util.errors import CheckpointdError, HypervisorError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_STEP = struct.Struct("=QQI4x")  # struct mirrored_step in csrc/nic.h: step, last input, kind. A datagram follows
+ADDRESS_BYTES: int = ffi.sizeof("struct datagram")  # before the payload of a datagram: the peer's address
+FRAME_MAX: int = _STEP.size + ADDRESS_BYTES + lib.MIRRORED_MAX  # bytes
+
+# The transmission phase of the NBD protocol (the NBD project's doc/proto.md).
+_NBD_REQUEST = struct.Struct(">IIQQI")  # magic, flags and command, cookie, offset, length
+_NBD_REQUEST_MAGIC, _NBD_WRITE = 0x25609513, 1
+_NBD_SUCCESS = struct.pack(">IIQ", 0x67446698, 0, 0)  # a simple reply: magic, error, cookie
+
+
+class SecondaryGuest:
+    """The machine of a secondary VM, and its input log since the last rollback."""
+
+    def __init__(self, info: DomainInfo, memory_fd: int, disk: socket.socket | None) -> None:
+        """`disk`: a connection to the disk overlay. Raises HypervisorError."""
+        self._info, self._memory_fd, self._disk = info, memory_fd, disk
+        self._machine = lib.machine_new(memory_fd, info.nr_pfns, ffi.NULL, 0)
+        if self._machine == ffi.NULL:
+            raise HypervisorError(
+                f"Cannot create a secondary VM of {info.nr_pfns} pages: {os.strerror(ffi.errno)}. Free memory on this "
+                "host."
+            )
+        self._bitmap_bytes = (info.nr_pfns + 63) // 64 * 8
+        self._input_log = os.memfd_create("checkpointd-inputs", os.MFD_CLOEXEC)
+        self._base_step = 0
+        self._result = ffi.new("struct step_result *")
+
+    @property
+    def written(self) -> bytes:
+        """Bitmap of the pages that were written or ballooned since the last rollback."""
+        if self._machine.written == ffi.NULL:
+            return bytes(self._bitmap_bytes)
+        return bytes(ffi.buffer(self._machine.written, self._bitmap_bytes))
+
+    def rolled_back(self, tail: bytes, devices: bytes, populated: bytes) -> None:
+        """Continue from the epoch that the memory file now holds. Raises HypervisorError if the parts do not match."""
+        context = GuestContext.parse(tail)
+        incoming.check_memory(self._info, context, self._memory_fd, populated)
+        check(lib.machine_rolled_back(self._machine, ffi.from_buffer("uint64_t[]", populated)), "Cannot roll back")
+        check(
+            lib.guest_load_devices(self._machine, devices, len(devices)),
+            "The replica is torn: its device state does not match its memory",
+        )
+        self._base_step = context.step
+        os.truncate(self._input_log, 0)
+        os.lseek(self._input_log, 0, os.SEEK_SET)
+
+    def execute(self, frame: bytes) -> bytes | None:
+        """Run the guest up to a mirrored step, and return that step's reply, if any. Raises HypervisorError.
+
+        A step that follows a lost input is ignored. The VM then stays where it is until the next rollback.
+        """
+        step, last_input, kind = _STEP.unpack_from(frame)
+        current = lib.guest_step_number(self._machine)
+        if not last_input <= current < step:
+            return None
+        check(lib.guest_ticks(self._machine, step - 1 - current), "The secondary VM cannot reach a mirrored step")
+        address, data = frame[_STEP.size : _STEP.size + ADDRESS_BYTES], frame[_STEP.size + ADDRESS_BYTES :]
+        peer = ffi.from_buffer("struct datagram *", address)
+        if kind == lib.STEP_DISK_DONE and not self._write_block(int.from_bytes(data, sys.byteorder)):
+            return None
+        if kind == lib.STEP_DATAGRAM:
+            data = _with_random(data)
+        if kind != lib.STEP_TICK:
+            sender = ffi.addressof(peer, "to") if peer.to_bytes else ffi.NULL
+            check(lib.inputlog_append(self._input_log, step, kind, sender, data, len(data)), "Cannot log an input")
+        check(lib.guest_step(self._machine, kind, data, len(data), self._result), f"Cannot run step {step}")
+        failpoints.point("secondary-vm.step")
+        if self._result.reply_bytes and peer.to_bytes:
+            return address + bytes(ffi.buffer(self._result.reply, self._result.reply_bytes))
+        return None
+
+    def _write_block(self, slot: int) -> bool:
+        """Write the request in this slot to the overlay, before the guest receives its completion. Until then the
+        request is in RAM, and a promoted guest reissues it. Returns False if the write has failed.
+        """
+        data: Any = ffi.new("void **")
+        request = lib.guest_disk_request(self._machine, slot, data)
+        if request == ffi.NULL or self._disk is None:
+            return False
+        header = _NBD_REQUEST.pack(_NBD_REQUEST_MAGIC, _NBD_WRITE, 0, request.block * BLOCK, BLOCK)
+        try:
+            self._disk.sendall(header + bytes(ffi.buffer(data[0], BLOCK)))
+            reply = self._disk.recv(len(_NBD_SUCCESS), socket.MSG_WAITALL)
+        except OSError:
+            return False
+        failpoints.point("secondary-vm.disk-written")
+        return reply == _NBD_SUCCESS
+
+    def host_config(self, term: int, state_dir: str) -> HostConfig:
+        """Describe the VM for the host that continues it. That host's input log starts at the VM's base."""
+        devices = ffi.new("uint8_t[]", lib.DEVICES_MAX)
+        size = check(lib.guest_devices(self._machine, devices, lib.DEVICES_MAX), "Cannot read the device state")
+        return HostConfig(
+            self._info.in_term(term),
+            self._memory_fd,
+            state_dir,
+            populated=bytes(ffi.buffer(self._machine.populated, self._bitmap_bytes)),
+            base_step=self._base_step,
+            devices=bytes(ffi.buffer(devices, size)),
+            inputs=Path(f"/proc/self/fd/{self._input_log}").read_bytes(),
+        )
+
+    def close(self) -> None:
+        """Release everything except the memory file."""
+        lib.machine_free(self._machine)
+        os.close(self._input_log)
+        if self._disk is not None:
+            self._disk.close()
+
+
+def _with_random(datagram: bytes) -> bytes:
+    buffer = ffi.new("uint8_t[]", lib.DATAGRAM_MAX)
+    ffi.buffer(buffer)[: len(datagram)] = datagram
+    size = lib.guest_add_random(buffer, len(datagram), int.from_bytes(os.urandom(8), sys.byteorder))
+    return bytes(ffi.buffer(buffer, size))
+
+
+def _inherited(fd: int) -> socket.socket:
+    os.set_inheritable(fd, False)
+    return socket.socket(fileno=fd)
+
+
+def _await_request(guest: SecondaryGuest, channel: socket.socket, frames: socket.socket) -> None:
+    """Run the VM until the secondary sends a request or exits."""
+    poll = select.poll()
+    poll.register(channel, select.POLLIN)
+    poll.register(frames, select.POLLIN)
+    while channel.fileno() not in dict(poll.poll()) and (frame := frames.recv(FRAME_MAX)):
+        if (reply := guest.execute(frame)) is not None:
+            with suppress(BlockingIOError):  # a lost reply is never vouched for
+                frames.send(reply, socket.MSG_DONTWAIT)
+
+
+def discard_frames(frames: socket.socket) -> None:
+    """Discard the frames that are queued for this end of the VM's NIC."""
+    with suppress(BlockingIOError, ConnectionError):
+        while frames.recv(1, socket.MSG_DONTWAIT):
+            pass
+
+
+def main(argv: Sequence[str]) -> int:
+    """Serve the secondary's requests: "pause", "run" (after a rollback) and "start" (the promotion). The only argument
+    describes the guest and the inherited descriptors, as JSON.
+    """
+    for name in incoming.CODECS:
+        codecs.lookup(name)
+    config = json.loads(argv[0])
+    os.set_inheritable(config["memory"], False)
+    channel, frames = _inherited(config["socket"]), _inherited(config["frames"])
+    disk = None if config["disk"] is None else _inherited(config["disk"])
+    guest = SecondaryGuest(codec.decode(DomainInfo, config["info"]), config["memory"], disk)
+    while (received := protocol.receive_parts(channel)) is not None:
+        request, parts = received
+        if request["op"] == "pause":
+            protocol.send_parts(channel, {}, [guest.written])
+            continue
+        try:
+            if request["op"] == "start":
+                build = guest.host_config(request["term"], config["state_dir"])
+                host = incoming.build_host(build, Path(config["namespace"]))
+                break
+            guest.rolled_back(*parts)
+        except (CheckpointdError, OSError) as error:  # the VM stays paused, so a promotion can be retried
+            protocol.send(channel, protocol.failure(protocol.NotStartedError(str(error))))
+            continue
+        discard_frames(frames)
+        protocol.send(channel, {})
+        _await_request(guest, channel, frames)
+    else:
+        return 0  # the secondary has died, or has closed the VM
+    guest.close()
+    incoming.run_promoted(host, build, channel, paused=request["paused"])
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

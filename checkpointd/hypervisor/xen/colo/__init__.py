@@ -1,0 +1,1 @@
+"""COLO on Xen: the secondary VM, and its rollback to a checkpoint."""

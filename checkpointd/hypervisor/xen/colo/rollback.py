@@ -1,0 +1,246 @@
+"""Rolls a running PVH domain back to a replica's last checkpoint, in place (docs/design/rollback.md).
+
+The domain takes no part. It continues from the checkpoint's suspend as after a migration, and reconnects its devices.
+"""
+
+from __future__ import annotations
+
+import errno
+import threading
+import time
+from contextlib import ExitStack, closing
+from typing import TYPE_CHECKING, Any
+
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.xen.colo.backends import Backends
+from checkpointd.hypervisor.xen.colo.context import CheckpointContext, cpu_policy, with_msrs_cleared
+from checkpointd.hypervisor.xen.colo.memory import PAGE_KIB, DomainMemory
+from checkpointd.hypervisor.xen.colo.store_ring import StoreConnection
+from checkpointd.hypervisor.xen.colo.waiting import Waiter
+from checkpointd.hypervisor.xen.lib import Xenstore, check, end_reason, ffi, lib
+from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
+from checkpointd.native import Bitmap
+from checkpointd.util.errors import HypervisorError, StateError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.hypervisor.base import ReplicaView
+
+TIMEOUT = 30.0  # s for each wait; the longest is for disk requests in flight, and this is Linux's timeout for those
+# s that a guest may run on, in turn, if it was paused within a xenstore request. It needs only microseconds of CPU.
+GRACE = (0.001, 0.004, 0.016, 0.064, 0.256)
+STORE_PFN, STORE_EVTCHN, CONSOLE_PFN, CONSOLE_EVTCHN = 1, 2, 17, 18  # HVM parameters, public/hvm/params.h
+MIB = 1024  # KiB
+
+
+class DomainRollback:
+    """Fills a shell domain from a replica, and rolls it back to later checkpoints.
+
+    The shell is a PVH domain that xl has created paused, with stub_kernel(), the guest's devices and vCPUs, and no
+    populate-on-demand. interrupt() and ended() are thread-safe; pause() and unpause() are too, but not against
+    rollback(). All methods except interrupt() and close() raise HypervisorError.
+    """
+
+    def __init__(self, libs: Any, domid: int, static_records: bytes, *, timeout: float = TIMEOUT) -> None:
+        """Give the shell the guest's CPU policy. `libs`: from open_libs(). `timeout`: seconds for each wait."""
+        self._libs = libs
+        self._domid = domid
+        self._waiter = Waiter(domid, timeout)
+        self._pause_lock = threading.Lock()
+        self._paused = True  # the pause of `xl create -p` is this object's
+        self._has_run = False
+        self._replica: ReplicaView | None = None  # whose `changed` this object has set
+        self._rings = {param: self._param(param) for param in (STORE_PFN, CONSOLE_PFN)}
+        self._memory = DomainMemory(libs, domid, self._rings.values(), self._waiter)
+        cpuid, msrs = cpu_policy(static_records)
+        self._check(
+            lib.xen_set_cpu_policy(libs, domid, ffi.from_buffer(cpuid), len(cpuid), ffi.from_buffer(msrs), len(msrs)),
+            "set the CPU policy",
+        )
+        with ExitStack() as undo:
+            self._store = undo.enter_context(closing(Xenstore(libs)))
+            self._connection = StoreConnection(libs, self._store, domid, self._rings[STORE_PFN], self._waiter)
+            self._backends = Backends(libs, self._store, domid, self._waiter)
+            undo.pop_all()
+
+    def rollback(self, replica: ReplicaView, disks_quiet: Callable[[], None]) -> int:
+        """Reset the domain to the replica's last committed epoch, unpause it, and return that epoch.
+
+        `disks_quiet` is called once, when the domain is paused and its backends have no I/O in flight. Commits may
+        continue meanwhile. Raises StateError if the replica has no complete epoch. After any error the domain is paused
+        and must be destroyed.
+        """
+        self._waiter.check()
+        if self._has_run:
+            self._stop()
+            self._disconnect()
+        disks_quiet()
+        self._backends.begin_connect()
+        epoch, context = self._restore_memory(replica)
+        self._load(context)
+        self._follow_balloon()
+        self._memory.forbid_allocations()
+        self._backends.wait_ready()
+        self._waiter.check()
+        self._has_run = True
+        self.unpause()
+        return epoch
+
+    def pause(self) -> None:
+        """Pause the domain. Idempotent."""
+        with self._pause_lock:
+            if not self._paused:
+                self._check(lib.xen_pause(self._libs, self._domid), "pause the vCPUs")
+                self._paused = True
+
+    def unpause(self) -> None:
+        """Undo pause(). Idempotent."""
+        with self._pause_lock:
+            if self._paused:
+                self._check(lib.xen_unpause(self._libs, self._domid), "unpause the vCPUs")
+                self._paused = False
+
+    def interrupt(self) -> None:
+        """Make the current rollback() and all later ones fail soon."""
+        self._waiter.interrupt()
+
+    def ended(self) -> EndReason | None:
+        """Return why the domain has terminated, or None. rollback() also restarts a domain that is shut down."""
+        info = ffi.new("struct xen_dominfo *")
+        rc = lib.xen_domain_state(self._libs, self._domid, info)
+        if rc == -errno.ESRCH:
+            return EndReason.DESTROYED
+        self._check(rc, "query the state")
+        return end_reason(info.flags)
+
+    def close(self) -> None:
+        """Stop following the replica, and disconnect from xenstored. The domain is not changed. Idempotent."""
+        if self._replica is not None:
+            with self._replica.lock:
+                self._replica.changed = None
+            self._replica = None
+        self._store.close()
+
+    # ------------------------------------------------------------ the old state
+
+    def _stop(self) -> None:
+        """Pause the domain, if possible between two xenstore requests. Its output no longer counts, so it may run."""
+        self.pause()
+        for seconds in GRACE:
+            if self._connection.can_reset():
+                return
+            self.unpause()
+            time.sleep(seconds)
+            self.pause()
+
+    def _disconnect(self) -> None:
+        """End everything that connects the domain's old state to Xen and dom0."""
+        self._memory.before_soft_reset()
+        self._check(lib.xen_soft_reset(self._libs, self._store.handle, self._domid), "reset the event channels")
+        self._reset_vcpus()
+        store_port, console_port = (
+            self._check(lib.xen_new_port(self._libs, self._domid, param), "allocate an event channel")
+            for param in (STORE_EVTCHN, CONSOLE_EVTCHN)
+        )
+        self._connection.reset(store_port)  # before the devices, so that no late request changes their states
+        # xenconsoled binds the port again at this write, also if its number is the same.
+        self._store.write(f"/local/domain/{self._domid}/console/port", str(console_port))
+        self._backends.disconnect()
+
+    def _reset_vcpus(self) -> None:
+        """Unblock the vCPUs that were idle. Loading a context does not, and no event channel is left to wake them."""
+        info = ffi.new("struct xen_dominfo *")
+        self._check(lib.xen_domain_state(self._libs, self._domid, info), "query the state")
+        for vcpu in range(info.max_vcpu_id + 1):
+            self._check(lib.xen_reset_vcpu(self._libs, self._domid, vcpu), f"reset vCPU {vcpu}")
+
+    # ------------------------------------------------------------ the checkpoint
+
+    def _restore_memory(self, replica: ReplicaView) -> tuple[int, CheckpointContext]:
+        """Copy pages without the replica's lock, until no commit has intervened. Returns that epoch and its context."""
+        found: list[tuple[int, CheckpointContext]] = []
+
+        def attempt() -> bool:
+            with replica.lock:
+                epoch, records = replica.epoch, replica.context
+                if epoch is None or not replica.is_complete:
+                    raise StateError(
+                        f"Domain {self._domid} cannot be rolled back: the replica has no complete checkpoint. Wait "
+                        "for the resync."
+                    )
+                populated = Bitmap.from_bytes(replica.nr_pfns, bytes(replica.populated))
+                # Without this object's tracking, any page may have changed.
+                changed = replica.changed if self._replica is replica and replica.changed is not None else populated
+                self._replica, replica.changed = replica, Bitmap(replica.nr_pfns)
+            context = CheckpointContext.parse(records)
+            self._require_same_rings(context)
+            self._memory.restore(replica.fd, populated, changed)
+            differing = self._memory.audit(replica.fd)
+            with replica.lock:
+                if replica.epoch != epoch or replica.changed or not replica.is_complete:
+                    return False
+            if differing:
+                raise HypervisorError(
+                    f"After its rollback, page {differing[0]:#x} of domain {self._domid} differs from the checkpoint. "
+                    "The domain stays paused. Unless another program has used its dirty log, report this as a bug, "
+                    "with the archive from `checkpointd diagnose`."
+                )
+            found.append((epoch, context))
+            return True
+
+        if not attempt():  # the first copy of a large guest may take longer than any wait
+            self._waiter.until(attempt, "its memory did not catch up with the checkpoints")
+        return found[0]
+
+    def _require_same_rings(self, context: CheckpointContext) -> None:
+        if any(context.params.get(param) != pfn for param, pfn in self._rings.items()):
+            raise HypervisorError(
+                f"The guest has its xenstore or console ring at another address than domain {self._domid}, so it "
+                "cannot run as a secondary VM. Protect it with --mode remus."
+            )
+
+    def _load(self, context: CheckpointContext) -> None:
+        """Load the clock and the registers. vCPUs that are offline in the checkpoint stay offline."""
+        libs, domid, tsc = self._libs, self._domid, context.tsc
+        self._check(lib.xen_set_tsc(libs, domid, tsc.mode, tsc.khz, tsc.nsec, tsc.incarnation), "set the TSC")
+        for param, value in context.params.items():
+            self._check(lib.xen_set_param(libs, domid, param, value), f"set HVM parameter {param}")
+        current = ffi.new("uint8_t[]", self._check(lib.xen_get_context(libs, domid, ffi.NULL, 0), "read the registers"))
+        length = self._check(lib.xen_get_context(libs, domid, current, len(current)), "read the registers")
+        hvm = with_msrs_cleared(context.hvm, bytes(ffi.buffer(current, length)))
+        self._check(lib.xen_set_context(libs, domid, ffi.from_buffer("uint8_t[]", hvm), len(hvm)), "load the registers")
+
+    def _follow_balloon(self) -> None:
+        """Set the balloon target to the checkpoint's size, because the guest reads it when it resumes. A target that
+        differs only by rounding and libxl's slack is the primary's, and is kept.
+        """
+        size = self._memory.pages * PAGE_KIB
+        if abs(_target(self._store, self._domid) - size) > SLACK:
+            self._store.write(f"/local/domain/{self._domid}/memory/target", str(round(size / MIB) * MIB))
+
+    def _param(self, param: int) -> int:
+        value = ffi.new("uint64_t *")
+        self._check(lib.xen_get_param(self._libs, self._domid, param, value), f"read HVM parameter {param}")
+        return int(value[0])
+
+    def _check(self, rc: int, action: str) -> int:
+        return check(rc, f"Cannot {action} of domain {self._domid}")
+
+
+def release_domain(libs: Any, domid: int) -> None:
+    """Make a domain that has been rolled back an ordinary one: disable its dirty log, and give it libxl's memory limit.
+    Call this before it is promoted, also from a later process. Idempotent. Raises HypervisorError.
+    """
+    info = ffi.new("struct xen_dominfo *")
+    check(lib.xen_domain_state(libs, domid, info), f"Cannot query domain {domid}")
+    with closing(Xenstore(libs)) as store:
+        size = max(_target(store, domid), info.tot_pages * PAGE_KIB)
+    check(lib.xen_limit_memory(libs, domid, size + SLACK), f"Cannot set the memory limit of domain {domid}")
+    check(lib.xen_log_off(libs, domid), f"Cannot disable the dirty log of domain {domid}")
+
+
+def _target(store: Xenstore, domid: int) -> int:
+    """Return the domain's balloon target in KiB; 0 if it has none."""
+    text = store.read(f"/local/domain/{domid}/memory/target") or ""
+    return int(text) if text.isdecimal() else 0

@@ -1,0 +1,303 @@
+"""The secondary VM of a Xen PVH guest. Implements SecondaryVm (hypervisor/base.py); see docs/design/xen.md.
+
+libxl creates the domain NAME--secondary-vm from the guest's configuration, with a stub kernel (shell.py). It differs
+from a guest in only three ways, which a promotion removes (promotion.py): its name, the tc filters that isolate its
+vifs, and the table of its disks, which are on the overlay. All three are in place before it first runs, and none of
+them ends with this process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import select
+import signal
+import subprocess
+import tempfile
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.block.nbd_device import MARGIN
+from checkpointd.block.overlay_devices import OverlayDevices
+from checkpointd.ha.ownership import FailoverPhase
+from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
+from checkpointd.hypervisor.xen.colo.shell import colo_problem
+from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
+from checkpointd.hypervisor.xen.devices import devices_of
+from checkpointd.hypervisor.xen.lib import Xenstore
+from checkpointd.hypervisor.xen.restore import garp
+from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
+from checkpointd.hypervisor.xen.toolstack.lifecycle import TOOLSTACK_TIMEOUT
+from checkpointd.hypervisor.xen.toolstack.migration_detect import SECONDARY_VM
+from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
+from checkpointd.hypervisor.xen.vifs import LinkEvents, is_connected
+from checkpointd.net.isolated_port import IsolatedPort
+from checkpointd.net.packets import parse_ethernet
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError, HypervisorError, UnsupportedGuestError
+from checkpointd.util.proc import identify
+from checkpointd.util.spawn import module_command
+from checkpointd.util.wake import Wake
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
+    from checkpointd.hypervisor.xen.colo.promotion import VmHost
+    from checkpointd.net.packets import Packet
+
+log = logging.getLogger(__name__)
+
+BATCH: Final = 64  # frames of one NIC in one receive(), so that the main thread also does its other work
+_RECREATE: Final = "checkpointd.hypervisor.xen.toolstack.recreate"
+
+
+class XenSecondaryVm:
+    """One domain, from its creation until it is promoted or destroyed."""
+
+    def __init__(
+        self,
+        host: VmHost,
+        info: DomainInfo,
+        static_records: bytes,
+        overlay: DiskOverlay | None,
+        allowed: Sequence[str],
+        destroy_warm_domain: Callable[[], None],
+    ) -> None:
+        """Create nothing until rollback(). `allowed`: see permissions.require_allowed(). `destroy_warm_domain` is
+        called before that, or by close(), and must be idempotent. Raises OSError.
+        """
+        self.closed = False  # set when close() has finished, after which the guest may have another domain
+        self._host = host
+        self._info = info
+        self._static = static_records
+        self._overlay = overlay
+        self._allowed = allowed
+        self._destroy_warm_domain = destroy_warm_domain
+        self._reservation = host.reservation(info.uuid)
+        self._disks = OverlayDevices(info.uuid)
+        self._domid = 0  # 0: there is no domain yet
+        self._domain: DomainRollback | None = None
+        self._store: Xenstore | None = None  # watches for the end of domains
+        self._links: LinkEvents | None = None
+        self._vifs: list[str] = []  # their names in dom0
+        self._connecting: list[str] = []  # those that have not connected since the last rollback
+        self._tampered: str | None = None  # how another program has changed the isolation of a vif
+        self._ports: dict[int, IsolatedPort] = {}  # by the guest's number of the NIC
+        self._phase = FailoverPhase.FEEDING  # the last one that promote() has stored
+        self._resources = contextlib.ExitStack()
+        self._is_interrupted = False
+        self._interrupted = Wake()
+        self._resources.callback(self._interrupted.close)
+        self._events = self._resources.enter_context(select.epoll())
+
+    # ------------------------------------------------------------ calls that may block
+
+    def rollback(self, replica: ReplicaView) -> int:
+        if self._domain is None:
+            self._create(replica)
+        self.pause()
+        self._disks.resume()  # after drain(), the backends could not close
+        assert self._domain is not None, "_create() has set it"
+        return self._domain.rollback(replica, self._discard_io)
+
+    def _discard_io(self) -> None:
+        """Drop what the VM has written and sent. Its backends are closed, so nothing more can follow."""
+        if self._overlay is not None:
+            self._overlay.drop()
+        for port in self._ports.values():
+            port.discard()
+        self._connecting = self._vifs
+
+    def pause(self) -> None:
+        if self._domain is None:
+            raise HypervisorError("The secondary VM has not been created.")
+        self._domain.pause()
+        if self._overlay is not None:
+            self._overlay.unblock()  # the writes that are left in the VM's rings must complete
+
+    def drain(self) -> None:
+        """See SecondaryVm. xen-blkback may take a request from its ring at any time after the pause. Such a request
+        waits in the suspended device, and goes to the volume at the promotion.
+        """
+        self.pause()
+        if reason := self.ended():
+            raise HypervisorError(f"The secondary VM cannot be promoted: {reason}.")
+        try:
+            self._disks.suspend()
+        except OSError as error:
+            raise HypervisorError(
+                f"Cannot suspend the disks of the secondary VM: {error}. Check `dmsetup info` and the kernel log."
+            ) from error
+
+    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+        """See SecondaryVm. The phases are those of a warm domain (restore/restorer.py)."""
+        assert self._domain is not None, "drain() was called"
+        host, uuid = self._host, info.uuid
+        if self._phase is FailoverPhase.FEEDING:
+            host.failover_log.advance(uuid, FailoverPhase.SEALED, domid=self._domid, paused=paused)
+            self._phase = FailoverPhase.SEALED
+            failpoints.point("xl.sealed")
+        for port in self._ports.values():
+            port.close()  # it would restore the isolation
+        host.convert(uuid, self._domid)
+        failpoints.point("xl.finished")
+        host.failover_log.advance(uuid, FailoverPhase.FINISHED)
+        self._phase = FailoverPhase.FINISHED
+        failpoints.point("xl.before-release")
+        host.incoming_files.remove(uuid)
+        failpoints.point("xl.incoming-removed")
+        if not paused:
+            garp.announce(host.domains, self._domid)
+            self._domain.unpause()
+        failpoints.point("xl.after-release")
+        return replace(info, domid=self._domid)
+
+    def close(self) -> None:
+        if self.closed:
+            return
+        try:
+            self._destroy_warm_domain()
+            self._resources.close()  # the vifs stay isolated
+            if self._overlay is not None:
+                self._overlay.unblock()  # the kernel cannot disconnect while it waits to send a request
+            if self._reservation.made and not self._is_guest():
+                self._host.destroy(self._info.uuid)
+        except (CheckpointdError, OSError) as error:
+            log.error(
+                "%s: Cannot destroy the secondary VM. It stays isolated, and this is retried before the guest gets "
+                "another domain. %s",
+                self._info.uuid,
+                error,
+            )
+        finally:
+            self.closed = True
+
+    def _is_guest(self) -> bool:
+        """Return whether the domain must outlive this object. From SEALED on it is the only copy of the guest, and the
+        next process can finish its promotion.
+        """
+        return self._phase is FailoverPhase.FINISHED or (self._phase is FailoverPhase.SEALED and not self.ended())
+
+    # ------------------------------------------------------------ creation
+
+    def _create(self, replica: ReplicaView) -> None:
+        """Create the paused shell, with its disks on the overlay and its vifs isolated."""
+        info, reservation = self._info, self._reservation
+        with replica.lock:
+            config = with_memory_for(str(info.config["xl"]), replica.populated.count())
+        require_allowed(with_name(config, info.name), self._allowed, info.disks)
+        if problem := colo_problem(config):
+            raise UnsupportedGuestError(str(problem))
+        self._destroy_warm_domain()
+        reservation.acquire()
+        self._disks.remove()  # of an earlier VM
+        if self._overlay is not None:
+            for disk in info.disks:
+                with self._overlay.connect(disk, margin=MARGIN) as server:
+                    self._disks.attach(disk, server, *self._overlay.geometry(disk))
+        self._domid = self._create_shell(with_name(config, reservation.name(info.name) + SECONDARY_VM))
+        reservation.started(None, self._domid)
+        store = self._store = self._resources.enter_context(contextlib.closing(Xenstore(self._host.libs)))
+        store.watch("@releaseDomain", "secondary-vm")
+        self._events.register(store.fileno(), select.EPOLLIN)
+        links = self._links = self._resources.enter_context(contextlib.closing(LinkEvents()))
+        self._events.register(links.fileno(), select.EPOLLIN)
+        for vif in devices_of(store, self._domid):
+            if vif.interface:
+                port = self._resources.enter_context(contextlib.closing(IsolatedPort(vif.interface)))
+                self._ports[int(vif.ident)] = port
+                self._vifs.append(vif.interface)
+                self._events.register(port.fileno(), select.EPOLLIN)
+        self._domain = DomainRollback(self._host.libs, self._domid, self._static)
+        self._resources.callback(self._domain.close)
+        if self._is_interrupted:
+            self._domain.interrupt()
+        log.info("%s: Created domain %d for the secondary VM.", info.uuid, self._domid)
+
+    def _create_shell(self, config: str) -> int:
+        """Have libxl create the domain, and return its domid. The hotplug scripts have run by then."""
+        with (
+            tempfile.NamedTemporaryFile(dir=self._host.directory, prefix="stub-kernel-") as kernel,
+            tempfile.TemporaryFile() as output,  # not a pipe, which a process of a hotplug script could keep open
+        ):
+            kernel.write(stub_kernel())
+            kernel.flush()
+            command = module_command(_RECREATE, "--shell", kernel.name)
+            with subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=output, stderr=output, cwd="/", start_new_session=True
+            ) as process:
+                try:
+                    self._reservation.started(identify(process.pid))  # it creates no domain without input
+                    self._wait_for(process, config)
+                except BaseException:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(process.pid, signal.SIGKILL)
+                    raise
+            output.seek(0)
+            lines = output.read().decode(errors="replace").splitlines()
+        if process.returncode:
+            raise HypervisorError(f"Cannot create the secondary VM: {' '.join(lines) or 'libxl was killed.'}")
+        return int(lines[-1])
+
+    def _wait_for(self, process: subprocess.Popen[bytes], config: str) -> None:
+        """Pass `config` to the process, and wait until it exits. Raises HypervisorError at interrupt() or a timeout."""
+        assert process.stdin is not None, "it is a pipe"
+        with contextlib.suppress(BrokenPipeError), process.stdin:  # the exit code shows the failure
+            process.stdin.write(config.encode())
+        exited = os.pidfd_open(process.pid)
+        try:
+            poll = select.poll()
+            for descriptor in (exited, self._interrupted.fd):
+                poll.register(descriptor, select.POLLIN)
+            ready = dict(poll.poll(TOOLSTACK_TIMEOUT * 1000))
+        finally:
+            os.close(exited)
+        if not ready:
+            raise HypervisorError(
+                f"libxl has not created the secondary VM within {TOOLSTACK_TIMEOUT:g} s. See the logs in /var/log/xen."
+            )
+        if exited not in ready:
+            raise HypervisorError("The creation of the secondary VM was interrupted.")
+
+    # ------------------------------------------------------------ for the main thread
+
+    def interrupt(self) -> None:
+        self._is_interrupted = True
+        self._interrupted.set()
+        if (domain := self._domain) is not None:
+            domain.interrupt()
+
+    def fileno(self) -> int:
+        return self._events.fileno()
+
+    @property
+    def ready(self) -> bool:
+        self._connecting = [vif for vif in self._connecting if not is_connected(vif)]
+        return not self._connecting
+
+    def receive(self) -> list[tuple[int, bytes]]:
+        if self._store is not None:
+            self._store.fired()
+        if self._links is not None and self._links.clear():
+            for port in self._ports.values():
+                self._tampered = port.check() or self._tampered
+        return [
+            (number, frame) for number, port in self._ports.items() for frame in islice(iter(port.receive, None), BATCH)
+        ]
+
+    def send(self, interface: int, data: bytes) -> bool:
+        port = self._ports.get(interface)
+        return port is None or port.send(data)
+
+    def parse(self, data: bytes) -> Packet:
+        return parse_ethernet(data)
+
+    def ended(self) -> str | None:
+        reason = None
+        with contextlib.suppress(HypervisorError):  # a failed query must not destroy the copy to promote
+            reason = self._domain.ended() if self._domain else None
+        return self._tampered if reason is None else f"its domain has ended ({reason})"

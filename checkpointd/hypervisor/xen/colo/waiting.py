@@ -1,0 +1,52 @@
+"""The waits of a rollback. Each has a timeout, and another thread can interrupt them."""
+
+from __future__ import annotations
+
+import threading
+import time
+from typing import TYPE_CHECKING
+
+from checkpointd.util.errors import HypervisorError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+FIRST_POLL = 0.0002  # s; xenstored and the backends usually respond within this time
+LAST_POLL = 0.02  # s; the interval doubles up to this, so that polling leaves dom0's CPU to them
+
+
+class Waiter:
+    """Polls for conditions on one thread. interrupt() is thread-safe."""
+
+    def __init__(self, domid: int, timeout: float) -> None:
+        """`timeout`: seconds for each wait."""
+        self._domid = domid
+        self._timeout = timeout
+        self._interrupted = threading.Event()
+
+    def interrupt(self) -> None:
+        """Make the current wait and all later ones fail."""
+        self._interrupted.set()
+
+    def check(self) -> None:
+        """Raise HypervisorError after interrupt()."""
+        if self._interrupted.is_set():
+            raise HypervisorError(f"The rollback of domain {self._domid} was interrupted. The domain stays paused.")
+
+    def until(self, condition: Callable[[], object], failure: str) -> None:
+        """Poll until `condition` returns a true value. Raises HypervisorError at the timeout or after interrupt().
+        `failure` completes "... failed: ", and is followed by the timeout.
+        """
+        deadline, interval = time.monotonic() + self._timeout, FIRST_POLL
+        while True:
+            self.check()
+            late = time.monotonic() >= deadline  # before the poll, so that a stalled thread polls once more
+            if condition():
+                return
+            if late:
+                raise HypervisorError(
+                    f"The rollback of domain {self._domid} failed: {failure} within {self._timeout:g} s. If this "
+                    "recurs, check the load of dom0, `dmesg` and `xl dmesg`."
+                )
+            self._interrupted.wait(interval)
+            interval = min(2 * interval, LAST_POLL)

@@ -1,0 +1,95 @@
+"""Destroys or restarts a domain when it shuts down, like the monitor process that `xl create` leaves.
+
+    python -m checkpointd.hypervisor.xen.toolstack.monitor RUN_DIR DOMID UUID
+
+A promoted secondary VM has no such process: xl's would exit at the first rollback, or boot a VM that has crashed. This
+one follows the guest across reboots. It exits when the domain is gone, and when an engine attaches, which applies the
+shutdown actions from then on (lifecycle.py).
+"""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import logging
+import select
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.hypervisor.xen.lib import Xenstore, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.recovery import engine_state
+from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, XlToolstack, decide
+from checkpointd.util.errors import HypervisorError
+from checkpointd.util.spawn import module_command, start_detached
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.hypervisor.xen.toolstack.lifecycle import Toolstack
+
+log = logging.getLogger(__name__)
+
+_MODULE: Final = "checkpointd.hypervisor.xen.toolstack.monitor"
+
+
+def start(run_dir: Path, domid: int, uuid: str) -> None:
+    """Start the monitor process of a domain. It exits if the domain already has one. Raises OSError."""
+    start_detached(module_command(_MODULE, str(run_dir), str(domid), uuid), run_dir / "xen" / f"{uuid}.monitor.log", {})
+
+
+def follow(
+    domid: int, uuid: str, toolstack: Toolstack, is_ours: Callable[[int], bool], wait: Callable[[], None]
+) -> None:
+    """Apply the guest's shutdown actions until it has no domain for which `is_ours` returns True. `wait` returns when
+    a domain may have shut down or disappeared. Raises HypervisorError.
+    """
+    while is_ours(domid):
+        stopped = toolstack.stopped(domid, uuid)
+        if stopped is None or stopped.paused:  # paused: another toolstack is destroying it
+            wait()
+            continue
+        config = toolstack.configuration(domid)
+        decision = decide(config, stopped.code)
+        log.info("Domain %d has shut down (%s).", domid, decision.setting)
+        if decision.action is not ShutdownAction.RESTART:
+            if decision.action is ShutdownAction.DESTROY:
+                toolstack.destroy(domid)
+            return
+        domid = toolstack.restart(domid, uuid, config)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog=f"python -m {_MODULE}")
+    parser.add_argument("run_dir", type=Path)
+    parser.add_argument("domid", type=int)
+    parser.add_argument("uuid")
+    args = parser.parse_args()
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    try:
+        libs = open_libs(untested=True)  # the secondary has accepted this release
+
+        def is_ours(domid: int) -> bool:
+            exists = lib.xen_domain_state(libs, domid, ffi.new("struct xen_dominfo *")) == 0
+            return exists and engine_state.load(args.run_dir, domid) is None
+
+        with closing(Xenstore(libs)) as store, (args.run_dir / "xen" / f"{args.domid}.monitor").open("ab") as lock:
+
+            def wait() -> None:
+                select.select([store], [], [])
+                store.fired()
+
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            store.watch("@releaseDomain", "monitor")  # it also fires at each checkpoint of an engine
+            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait)
+    except BlockingIOError:  # started twice, by a promotion that was retried
+        pass
+    except (HypervisorError, OSError) as error:
+        log.error("The guest's shutdown actions are not applied. %s", error)
+        return HypervisorError.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

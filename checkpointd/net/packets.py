@@ -1,0 +1,227 @@
+"""Parses a guest's frames into what the comparator compares (docs/design/comparator.md).
+
+Frames are untrusted. The parser never raises, takes time linear in the frame's length, and returns None for whatever
+it cannot fully account for. It omits what may differ between two correct copies of a guest: checksums, IP id, TTL,
+traffic class, flow label, Ethernet padding, and TCP's window, timestamps, PSH and ECN flags.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable
+
+FIN: Final = 0x01  # TCP flags, RFC 9293
+SYN: Final = 0x02
+RST: Final = 0x04
+ACK: Final = 0x10
+_URG: Final = 0x20
+
+VIRTIO_HEADER: Final = 12  # bytes before each frame of a tap: struct virtio_net_hdr_v1
+_VIRTIO: Final = struct.Struct("<BBxxHHH")  # flags, GSO type, GSO size, checksum start, checksum offset
+_NEEDS_CHECKSUM: Final = 1  # <linux/virtio_net.h>
+_GSO_TCP4, _GSO_TCP6, _GSO_UDP, _GSO_ECN = 1, 4, 5, 0x80
+_UDP_SEGMENTS_MAX: Final = 128  # datagrams in one GSO frame; Linux's UDP_MAX_SEGMENTS
+
+ETHERTYPE_IPV4: Final = b"\x08\x00"
+ETHERTYPE_IPV6: Final = b"\x86\xdd"
+ETHERTYPE_ARP: Final = b"\x08\x06"
+_VLAN_TYPES: Final = (b"\x81\x00", b"\x88\xa8")  # IEEE 802.1Q and 802.1ad
+_TAGS_END: Final = VIRTIO_HEADER + 12 + 2 * 4  # offset; at most two tags
+ARP_PREFIX: Final = b"\x00\x01\x08\x00\x06\x04"  # Ethernet, IPv4, and the lengths of their addresses (RFC 826)
+
+_ICMP, _IGMP, _TCP, _UDP, _FRAGMENT, ICMPV6 = 1, 2, 6, 17, 44, 58  # IP protocol numbers
+_IPV6_EXTENSIONS: Final = (0, 43, 60)  # hop-by-hop options, routing, destination options (RFC 8200)
+_EXTENSIONS_MAX: Final = 256  # bytes; they are stored for each flow, and 8 is usual
+_NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT = 135, 136  # ICMPv6 types, RFC 4861
+_ICMPV6_LINK_CONTROL: Final = range(130, 144)  # multicast listener and neighbour discovery
+
+_IPV4: Final = struct.Struct("!BxHxxHxB")  # version and header length, total length, fragment field, protocol
+_IPV6: Final = struct.Struct("!BxxxHB")  # version, payload length, next header
+_TCP_HEADER: Final = struct.Struct("!IIBB")  # after the ports: sequence number, ack number, data offset, flags
+_SACK_BLOCK: Final = struct.Struct("!II")
+_TIMESTAMPS_ONLY: Final = b"\x01\x01\x08\x0a"  # how nearly every segment's options start
+_SACK: Final = 5
+# Timestamps, MD5 and AO signatures, accurate ECN. Others, such as Multipath TCP's, may acknowledge or place data.
+_IGNORED_OPTIONS: Final = frozenset((8, 19, 29, 172, 174))
+
+
+class Station(NamedTuple):
+    """The sender of a frame."""
+
+    vlan: bytes  # the frame's VLAN tags without their priority bits; empty if untagged
+    address: bytes  # IPv4 or IPv6
+    mac: bytes
+
+
+class Segment(NamedTuple):
+    """A TCP segment. A GSO frame is one large segment."""
+
+    vlan: bytes  # as in Station
+    source: bytes  # IP address and port
+    destination: bytes
+    path: bytes  # destination MAC, source MAC, and any IP options or extension headers
+    seq: int
+    ack: int  # 0 without the ACK flag
+    flags: int  # only FIN, SYN, RST and ACK
+    sacks: tuple[tuple[int, int], ...]  # left and right edges
+    payload: bytes
+
+    @property
+    def sender(self) -> Station:
+        return Station(self.vlan, self.source[:-2], self.path[6:12])
+
+
+class Datagram(NamedTuple):
+    """Any other packet. The k-th payload of a flow is compared with the other VM's k-th."""
+
+    flow: Hashable
+    payloads: tuple[bytes, ...]  # one, except in a UDP GSO frame
+    sender: Station | None = None
+    solicited: bytes | None = None  # the IP address that an ARP request or neighbour solicitation resolves
+
+
+Packet: TypeAlias = Segment | Datagram | None  # None: unparsed, so only a checkpoint can release it
+
+
+def parse_ethernet(data: bytes) -> Packet:
+    """Parse a frame as a tap delivers it, with the virtio header. Returns None for a fragment, a malformed frame, TCP
+    urgent data, an unknown TCP option, or an offload request that does not fit the headers.
+    """
+    at = VIRTIO_HEADER + 12
+    vlan = b""
+    ethertype = data[at : at + 2]
+    while ethertype in _VLAN_TYPES:
+        if at == _TAGS_END or len(data) < at + 4:
+            return None
+        vlan += ethertype + bytes((data[at + 2] & 0x0F, data[at + 3]))
+        at += 4
+        ethertype = data[at : at + 2]
+    at += 2
+    path = data[VIRTIO_HEADER : VIRTIO_HEADER + 12]
+
+    if ethertype == ETHERTYPE_IPV4:
+        if len(data) < at + 20:
+            return None
+        first, length, fragment, protocol = _IPV4.unpack_from(data, at)
+        start, end = at + (first & 0x0F) * 4, at + length
+        if not 0x45 <= first <= 0x4F or fragment & 0x3FFF or not start <= end <= len(data):
+            return None
+        source, destination = data[at + 12 : at + 16], data[at + 16 : at + 20]
+        if first != 0x45:
+            path += data[at + 20 : start]
+        tcp_gso = _GSO_TCP4
+    elif ethertype == ETHERTYPE_IPV6:
+        if len(data) < at + 40:
+            return None
+        first, length, protocol = _IPV6.unpack_from(data, at)
+        start = at + 40
+        end = start + length
+        if first >> 4 != 6 or end > len(data):
+            return None
+        source, destination = data[at + 8 : at + 24], data[at + 24 : start]
+        limit = min(end, start + _EXTENSIONS_MAX)
+        while protocol in _IPV6_EXTENSIONS and start + 8 <= limit:
+            protocol, start = data[start], start + 8 + data[start + 1] * 8
+        if start > limit or protocol == _FRAGMENT or protocol in _IPV6_EXTENSIONS:
+            return None
+        if start > at + 40:
+            path += data[at + 6 : at + 7] + data[at + 40 : start]
+        tcp_gso = _GSO_TCP6
+    elif len(data) < at or data[0] & _NEEDS_CHECKSUM or data[1]:
+        return None
+    else:
+        return _parse_link_layer(vlan, path, ethertype, data[at:])
+
+    # The kernel applies the offloads after the comparison. They must change no byte but the transport's checksum, and
+    # segmentation must not turn padding into payload.
+    offload, gso, gso_size, checksum_start, checksum_offset = _VIRTIO.unpack_from(data)
+    if offload & _NEEDS_CHECKSUM and (
+        checksum_start != start - VIRTIO_HEADER
+        or checksum_offset != (16 if protocol == _TCP else 6 if protocol == _UDP else None)
+    ):
+        return None
+    if gso and (
+        not gso_size
+        or end != len(data)
+        or gso & ~_GSO_ECN != (tcp_gso if protocol == _TCP else _GSO_UDP if protocol == _UDP else None)
+    ):
+        return None
+
+    if protocol != _TCP:
+        sender = Station(vlan, source, path[6:12])
+        return _parse_datagram(sender, destination, path, protocol, data[start:end], gso_size if gso else 0)
+    if end < start + 20:
+        return None
+    seq, ack, offset, flags = _TCP_HEADER.unpack_from(data, start + 4)
+    options, body = start + 20, start + (offset >> 4) * 4
+    if not options <= body <= end or flags & _URG or not flags & (SYN | RST | ACK):
+        return None
+    sacks: tuple[tuple[int, int], ...] | None = ()
+    if not (body == options + 12 and data.startswith(_TIMESTAMPS_ONLY, options)) and not flags & SYN:
+        sacks = _parse_sacks(data[options:body])
+    if sacks is None:
+        return None
+    source += data[start : start + 2]
+    destination += data[start + 2 : start + 4]
+    flags &= FIN | SYN | RST | ACK
+    return Segment(vlan, source, destination, path, seq, ack if flags & ACK else 0, flags, sacks, data[body:end])
+
+
+def _parse_sacks(options: bytes) -> tuple[tuple[int, int], ...] | None:
+    """Return the SACK blocks among TCP options, or None if an option is malformed or unknown."""
+    sacks: tuple[tuple[int, int], ...] = ()
+    at = 0
+    while at < len(options) and (kind := options[at]):  # 0 ends the list
+        if kind == 1:  # padding
+            at += 1
+            continue
+        length = options[at + 1] if at + 1 < len(options) else 0
+        if length < 2 or at + length > len(options):
+            return None
+        if kind == _SACK and length % 8 == 2:
+            sacks += tuple(_SACK_BLOCK.iter_unpack(options[at + 2 : at + length]))
+        elif kind not in _IGNORED_OPTIONS:
+            return None
+        at += length
+    return sacks
+
+
+def _parse_datagram(
+    sender: Station, destination: bytes, path: bytes, protocol: int, body: bytes, gso_size: int
+) -> Datagram | None:
+    """Parse the payload of an IP packet that is not TCP. `gso_size` is 0 without segmentation offload."""
+    flow = (sender, destination, path, protocol)
+    if protocol == _UDP:
+        if len(body) < 8 or int.from_bytes(body[4:6]) != len(body):
+            return None
+        if not gso_size or len(body) == 8:
+            return Datagram((flow, body[:4]), (body[8:],), sender)
+        starts = range(8, len(body), gso_size)
+        if len(starts) > _UDP_SEGMENTS_MAX:
+            return None
+        return Datagram((flow, body[:4]), tuple(body[at : at + gso_size] for at in starts), sender)
+    if protocol not in (_ICMP, _IGMP, ICMPV6):
+        return Datagram(flow, (body,), sender)
+    if len(body) < 8:
+        return None
+    message = body[:2] + body[4:]  # without the checksum
+    if protocol == _ICMP or (protocol == ICMPV6 and body[0] not in _ICMPV6_LINK_CONTROL):
+        return Datagram((flow, message[:4]), (message,), sender)  # a flow for each type, code and echo identifier
+    # Each distinct message is its own flow, so that the announcements of a resumed VM displace no other message.
+    solicits = protocol == ICMPV6 and body[0] == _NEIGHBOUR_SOLICITATION and len(body) >= 24
+    solicited = body[8:24] if solicits and len(sender.address) == 16 else None
+    return Datagram((flow, message), (b"",), sender, solicited)
+
+
+def _parse_link_layer(vlan: bytes, path: bytes, ethertype: bytes, body: bytes) -> Datagram | None:
+    """Parse the payload of a frame that is not IP."""
+    if ethertype != ETHERTYPE_ARP:
+        return Datagram((vlan, path, ethertype), (body,))
+    if len(body) < 28 or not body.startswith(ARP_PREFIX):
+        return None
+    solicited = body[24:28] if body[6:8] == b"\x00\x01" else None
+    # Each distinct message is its own flow, as in neighbour discovery.
+    return Datagram((vlan, path, ethertype, body[:28]), (b"",), Station(vlan, body[14:18], body[8:14]), solicited)

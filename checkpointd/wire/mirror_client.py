@@ -1,0 +1,147 @@
+"""The primary's mirror connection: records of the packet mirror to the secondary, and vouches back
+(docs/reference/wire-protocol.md, section 10).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import zmq
+
+from checkpointd.wire.frames import FLAG, U32_MAX, Channel, Header, Kind, Vouch, pack_message, unpack_message
+from checkpointd.wire.sockets import BULK, dealer
+
+if TYPE_CHECKING:
+    from checkpointd.wire.control_client import ControlLink
+    from checkpointd.wire.keys import KeyPair
+    from checkpointd.wire.sockets import Context, Endpoint, Socket
+
+
+class Volume(NamedTuple):
+    """An amount of mirror data. Small packets cost the secondary time, and large ones memory."""
+
+    records: int = 0
+    nbytes: int = 0
+
+    def plus(self, other: Volume) -> Volume:
+        return Volume(self.records + other.records, self.nbytes + other.nbytes)
+
+    def minus(self, other: Volume) -> Volume:
+        return Volume(self.records - other.records, self.nbytes - other.nbytes)
+
+    def reaches(self, limit: Volume) -> bool:
+        return self.records >= limit.records or self.nbytes >= limit.nbytes
+
+
+# One MIRROR frame. The secondary compares four of them between two reads of the control port, in a few milliseconds.
+BATCH: Final = Volume(64, 256 << 10)
+WINDOW: Final = Volume(1024, 4 << 20)  # unconfirmed; more would only be stale when the secondary reads it
+CONFIRM_EVERY: Final = Volume(WINDOW.records // 4, WINDOW.nbytes // 4)
+BACKLOG: Final = Volume(4096, 16 << 20)  # waits for the window or a connection; covers a burst of 0.1 s at 1 Gb/s
+# ns for which the window may stay full. Then its frames count as lost with a connection, and sending continues.
+WINDOW_TIMEOUT_NS: Final = 1_000_000_000
+
+
+class MirrorLink:
+    """Batches records into MIRROR frames, and receives vouches. Never blocks. Only one thread may use it.
+
+    libzmq reconnects the socket. Frames that are lost with a connection are not sent again.
+    """
+
+    def __init__(self, socket: Socket, session: int, term: int, version: int | None) -> None:
+        """`socket`: a dealer() for the bulk port, which close() closes."""
+        self.socket = socket
+        self._session = session
+        self._term = term
+        self._version = version
+        self._backlog: deque[bytes] = deque()
+        self._backlog_bytes = 0
+        self._sequence = 0
+        self._pending: deque[tuple[int, Volume]] = deque()  # flagged frames: sequence, and what their BULK_ACK covers
+        self._since_request = Volume()
+        self._unconfirmed = Volume()
+        self._sent_ns = 0
+
+    @classmethod
+    def connect(
+        cls, context: Context, endpoint: Endpoint, keys: KeyPair, control: ControlLink, session: int, term: int
+    ) -> MirrorLink:
+        """Start to connect to the address at which `control` has reached the secondary. Raises WireError."""
+        socket = dealer(context, replace(endpoint, host=control.peer_address or endpoint.host), keys, BULK)
+        return cls(socket, session, term, control.version)
+
+    def queue(self, record: bytes) -> None:
+        """Add an encoded record for flush(). A full backlog drops its oldest record, which is the least useful."""
+        while len(self._backlog) >= BACKLOG.records or self._backlog_bytes >= BACKLOG.nbytes:
+            self._backlog_bytes -= len(self._backlog.popleft())
+        self._backlog.append(record)
+        self._backlog_bytes += len(record)
+
+    @property
+    def wants_to_send(self) -> bool:
+        """Whether flush() should be called when the socket is writable."""
+        return bool(self._backlog) and not self._unconfirmed.reaches(WINDOW)
+
+    @property
+    def deadline(self) -> int | None:
+        """When to call flush() even if nothing is received, in ns."""
+        stuck = self._backlog and self._unconfirmed.reaches(WINDOW)
+        return self._sent_ns + WINDOW_TIMEOUT_NS if stuck else None
+
+    def flush(self, now: int) -> None:
+        """Send as much of the backlog as the window and the socket accept. `now` is in ns."""
+        if (deadline := self.deadline) is not None and now >= deadline:
+            self._pending.clear()
+            self._since_request = self._unconfirmed = Volume()
+        while self.wants_to_send and self._send_batch():
+            self._sent_ns = now
+
+    def receive(self) -> list[Vouch]:
+        """Return the vouches of this session that have arrived. Raises FrameError."""
+        vouches = []
+        while int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+            header, payload = unpack_message(self.socket.recv_multipart(), Channel.BULK_TO_PRIMARY)
+            if (header.session, header.term) != (self._session, self._term):
+                continue
+            if header.kind is Kind.VOUCH:
+                vouches.append(Vouch.unpack(header, payload))
+            elif header.kind is Kind.BULK_ACK:
+                self._confirm(header.sequence)
+        return vouches
+
+    def close(self) -> None:
+        self.socket.close()
+
+    def _send_batch(self) -> bool:
+        records, nbytes = [], 0
+        for record in self._backlog:
+            records.append(record)
+            nbytes += len(record)
+            if len(records) >= BATCH.records or nbytes >= BATCH.nbytes:
+                break
+        batch = Volume(len(records), nbytes)
+        covered = self._since_request.plus(batch)
+        confirm = covered.reaches(CONFIRM_EVERY)
+        header = Header(
+            Kind.MIRROR, self._session, self._term, sequence=self._sequence, flags=FLAG * confirm, length=nbytes
+        )
+        try:
+            self.socket.send_multipart(pack_message(header, b"".join(records), self._version), zmq.NOBLOCK)
+        except zmq.Again:
+            return False
+        for _ in records:
+            self._backlog.popleft()
+        self._backlog_bytes -= nbytes
+        self._unconfirmed = self._unconfirmed.plus(batch)
+        self._since_request = Volume() if confirm else covered
+        if confirm:
+            self._pending.append((self._sequence, covered))
+        self._sequence = (self._sequence + 1) & U32_MAX
+        return True
+
+    def _confirm(self, sequence: int) -> None:
+        """Confirmations are cumulative. One that is not pending has arrived after WINDOW_TIMEOUT_NS."""
+        while any(pending == sequence for pending, _ in self._pending):
+            self._unconfirmed = self._unconfirmed.minus(self._pending.popleft()[1])

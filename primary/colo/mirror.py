@@ -1,0 +1,144 @@
+"""The mirror thread: sends the packet mirror to the secondary, and releases the output for which that vouches.
+
+It does not depend on the epoch loop, which may be in a pause. It parses no packet.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING
+
+import zmq
+
+from checkpointd.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
+from checkpointd.primary.colo.waiting_frames import WaitingFrames
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.wake import Wake
+from checkpointd.wire.mirror_client import BATCH
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Callable
+
+    from checkpointd.primary.colo.waiting_frames import Releases, WaitingFrame
+    from checkpointd.wire.mirror_client import MirrorLink
+
+log = logging.getLogger(__name__)
+
+
+class MirrorThread:
+    """Serves one attempt at COLO, within one session. The methods are for the epoch loop."""
+
+    def __init__(
+        self, records: socket.socket, connect: Callable[[], MirrorLink], release: Callable[[int, int], None]
+    ) -> None:
+        """`records`: from OutputBuffer.open_mirror(); close() closes it. `connect` is called on the thread. `release`:
+        OutputBuffer.release_frames().
+        """
+        self.oldest: WaitingFrame | None = None  # see WaitingFrames; it may predate the last call of checkpoint()
+        self.error: str | None = None  # why the thread has ended
+        self._records = records
+        self._connect = connect
+        self._release = release
+        self._frames = WaitingFrames()
+        self._buffer = memoryview(bytearray(MAX_RECORD))
+        self._posted: deque[Callable[[MirrorLink], None]] = deque()
+        self._wake = Wake()
+        self._closing = False
+        self._thread = threading.Thread(target=self._run, name="mirror", daemon=True)
+        self._thread.start()
+
+    @property
+    def releases(self) -> Releases:
+        return self._frames.releases
+
+    def checkpoint(self, epoch: int, closed: int) -> None:
+        """Send the record that the checkpoint of `epoch` has closed the output epoch `closed`."""
+        self._post(partial(self._on_checkpoint, epoch, closed))
+
+    def acked(self, closed: int) -> None:
+        """Record that an ack has released all output epochs up to `closed`."""
+        now = time.monotonic_ns()
+        self._post(lambda _: self._frames.acked(closed, now))
+
+    def close(self) -> None:
+        """Stop the thread. Nothing is released afterwards."""
+        self._closing = True
+        self._wake.set()
+        self._thread.join()
+        self._wake.close()
+        self._records.close()
+
+    def _post(self, call: Callable[[MirrorLink], None]) -> None:
+        self._posted.append(call)
+        self._wake.set()
+
+    def _on_checkpoint(self, epoch: int, closed: int, link: MirrorLink) -> None:
+        failpoints.point("primary.before-mirror-checkpoint")
+        self._frames.checkpoint(epoch, closed)
+        link.queue(MirrorRecord(RecordKind.CHECKPOINT, 0, closed, epoch).encode())
+
+    def _run(self) -> None:
+        try:
+            link = self._connect()
+            try:
+                self._serve(link)
+            finally:
+                link.close()
+        except (CheckpointdError, OSError, zmq.ZMQError) as error:
+            self.error = str(error)
+        except Exception as error:  # a bug in this thread must not end protection
+            log.exception("Unexpected error in the packet mirror. Report this as a bug, with `checkpointd diagnose`.")
+            self.error = repr(error)
+
+    def _serve(self, link: MirrorLink) -> None:
+        records, wake = self._records.fileno(), self._wake.fd
+        poller = zmq.Poller()
+        poller.register(records, zmq.POLLIN)
+        poller.register(wake, zmq.POLLIN)
+        while not self._closing:
+            poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link.wants_to_send else zmq.POLLIN)
+            deadline = link.deadline
+            wait_ms = None if deadline is None else max(0, math.ceil((deadline - time.monotonic_ns()) / 1e6))
+            ready = dict(poller.poll(wait_ms))
+            now = time.monotonic_ns()
+            if link.socket in ready:  # first, because clients are waiting
+                self._release_vouched(link, now)
+            if wake in ready:
+                self._wake.clear()
+                while self._posted:
+                    self._posted.popleft()(link)
+            if records in ready and not self._read_records(link, now):
+                poller.unregister(records)  # the guest's host has exited, which the epoch loop detects
+            link.flush(now)
+            self.oldest = self._frames.oldest
+
+    def _release_vouched(self, link: MirrorLink, now: int) -> None:
+        for vouch in link.receive():
+            if self._frames.vouched(vouch, now):
+                failpoints.point("primary.before-vouched-release")
+                self._release(vouch.output_epoch, vouch.count)
+                failpoints.point("primary.after-vouched-release")
+
+    def _read_records(self, link: MirrorLink, now: int) -> bool:
+        """Queue up to one batch of records. Return False at the end of the stream."""
+        for _ in range(BATCH.records):
+            try:
+                size = self._records.recv_into(self._buffer)
+            except BlockingIOError:
+                break
+            if not size:
+                return False
+            encoded = bytes(self._buffer[:size])
+            for record in decode_records(encoded):
+                if record.kind is RecordKind.OUTPUT:
+                    self._frames.buffered(record.output_epoch, record.number, now)
+            failpoints.point("primary.before-mirror")
+            link.queue(encoded)
+        return True

@@ -1,0 +1,288 @@
+"""Decides whether COLO or Remus is in effect, and when COLO needs a checkpoint. Pure; times are nanoseconds.
+
+    from              to        when
+    stopped           starting  nothing prevents COLO
+    starting          active    the secondary VM has been created
+    starting, active  backoff   the secondary VM or the packet mirror fails
+    active            backoff   Remus would do better, by the checkpoint rate or by the mean wait of output
+    backoff           stopped   the delay has passed
+    starting, active  stopped   the guest is not protected, or a switchover starts
+
+Only `active` suspends the periodic checkpoints of Remus. No decision here affects safety: output leaves only for an ack
+or a vouch.
+
+Each checkpoint causes a rollback, which may take longer than --interval. A checkpoint for a frame that waits meanwhile
+would only cause the next rollback. So a *grace period* follows each checkpoint, in which no frame counts as late. Its
+waits are measured like all others, and lead to a fallback if they outweigh the gain.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.daemon.status import ColoStatus
+from checkpointd.primary.colo import problems
+from checkpointd.primary.machine.output_delay import MIN_INTERVALS
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.wire.messages import SecondaryVmState
+
+if TYPE_CHECKING:
+    from checkpointd.primary.colo.waiting_frames import Releases
+    from checkpointd.util.problem import Problem
+    from checkpointd.wire.messages import ColoReport
+
+# The delay before the next attempt doubles with each fallback, because an attempt creates a VM on the secondary.
+FIRST_BACKOFF_NS: Final = 10_000_000_000
+MAX_BACKOFF_NS: Final = 600_000_000_000
+# It is reset by an attempt that lasts for this long, and for several measurements: the workload has changed since.
+BACKOFF_RESET_NS: Final = 60_000_000_000
+BACKOFF_RESET_WINDOWS: Final = 3
+# A measurement covers at least this many intervals, so that a short burst of divergences causes no fallback.
+WINDOW_INTERVALS: Final = 20
+WINDOW_FRAMES: Final = 20  # a mean wait needs at least this many frames
+# The gain of this many earlier measurements can offset a loss, so that one slow rollback causes no fallback.
+CREDIT_WINDOWS: Final = 5
+# A backoff lasts for at least this multiple of the loss, so that attempts add at most 5% to the mean wait of Remus.
+BACKOFF_PER_LOSS: Final = 20
+# The longest grace period, in intervals. A pause of output of this length every 100 intervals costs as much as Remus.
+GRACE_INTERVALS: Final = 10
+# The scheduler allows no more checkpoints than Remus takes. From this share on, rollbacks cost more than COLO saves.
+MAX_CHECKPOINT_SHARE: Final = 0.8
+SAMPLES: Final = 10  # in the means of recent values
+
+
+class ColoPhase(Enum):
+    STOPPED = auto()
+    STARTING = auto()
+    ACTIVE = auto()
+    BACKOFF = auto()
+
+
+@dataclass(slots=True)
+class _Window:
+    """The measurements since `start`."""
+
+    start: int
+    checkpoints: int = 0
+    divergences: int = 0
+    frames: int = 0
+    wait_ns: int = 0
+
+    @property
+    def diverged(self) -> bool:
+        """Whether divergences, rather than late output, have caused most checkpoints."""
+        return 2 * self.divergences > self.checkpoints
+
+
+class ColoPolicy:
+    """After each call, the driver applies `attempt` and `transfer_ns`. Call tick() a few times a second."""
+
+    def __init__(self, interval_ns: int, max_output_delay_ns: int = 0) -> None:
+        """`interval_ns`: --interval, at which Remus runs. `max_output_delay_ns`: --max-output-delay; 0: unlimited."""
+        self._interval_ns = interval_ns
+        self._max_grace_ns = GRACE_INTERVALS * interval_ns
+        if max_output_delay_ns:  # at that limit protection ends, so half of it is left for the checkpoint
+            self._max_grace_ns = min(self._max_grace_ns, max(max_output_delay_ns, MIN_INTERVALS * interval_ns) // 2)
+        self._phase = ColoPhase.STOPPED
+        self.reason: Problem | None = problems.NOT_PROTECTED  # why Remus is in effect
+        self._entered_ns = 0  # when the phase began
+        self._attempts = 0
+        self._retry_ns = 0  # the end of the backoff
+        self._backoff_ns = FIRST_BACKOFF_NS
+        self._rate = self._wait = _Window(0)  # for the checkpoint rate; for the mean wait, which may need longer
+        # This attempt's gain over Remus: for how long the mean wait could be twice that of Remus. Negative: a loss.
+        self._gain_ns = 0
+        self._staged = self._acked = 0  # epochs
+        self._staged_ns = 0  # time of the last checkpoint
+        self._grace_ns = 0  # length of the grace period that began then
+        self._long_epoch = 0  # the last epoch that may have lasted longer than one interval
+        self._vm_exists = False  # as far as the reports show
+        self._vm_was_ready = False  # in this attempt
+        self._rolled_back = self._diverged = 0  # the last bases that were counted, because reports are repeated
+        self._lost: tuple[int, int] | None = None  # base of a VM that was the copy to promote, and when it was lost
+        self._last_lost_ns: int | None = None
+        self._remus_acks: deque[int] = deque(maxlen=SAMPLES)  # from the start of a pause to its ack, under Remus
+        self._epoch_lengths: deque[int] = deque(maxlen=SAMPLES)
+        self._rollbacks: deque[int] = deque(maxlen=SAMPLES)
+        self.rollback_count = 0
+        self._divergences: Counter[str] = Counter()
+        self._by_comparison = self._by_checkpoint = 0
+        self.fallbacks = 0
+
+    # ------------------------------------------------------------ decisions
+
+    @property
+    def attempt(self) -> int:
+        """The value for ColoRequest. 0: there should be no secondary VM, and no packet mirror."""
+        return self._attempts if self._phase in (ColoPhase.STARTING, ColoPhase.ACTIVE) else 0
+
+    @property
+    def active(self) -> bool:
+        """Whether checkpoints are taken only on a trigger, or at --max-interval."""
+        return self._phase is ColoPhase.ACTIVE
+
+    @property
+    def transfer_ns(self) -> int | None:
+        """The value for Scheduler.stretch(): how long the transfer of an epoch may take. None: Remus is in effect.
+
+        Output waits for the transfer and the rollback. Its mean wait is lowest if both take equally long.
+        """
+        if not self.active:
+            return None
+        return max(self._interval_ns // 2, min(_mean(self._rollbacks) or 0, self._max_grace_ns // 4))
+
+    def late_at(self, since: int) -> int:
+        """Return when a frame that has waited since that time needs a checkpoint."""
+        return max(since + self._interval_ns, self._staged_ns + self._grace_ns)
+
+    @property
+    def has_left(self) -> bool:
+        """Whether both hosts are back in plain Remus: the secondary VM is gone, and no long epoch is outstanding."""
+        return not self.attempt and not self._vm_exists and self._acked >= self._long_epoch
+
+    @property
+    def vm_lost(self) -> bool:
+        """Whether a failover needs an operator, because the copy to promote has ended."""
+        return self._lost is not None
+
+    def status(self, now: int) -> ColoStatus:
+        """Any thread may call this."""
+        lost = self._lost
+        return ColoStatus(
+            mode="colo" if self.active else "remus",
+            reason=self.reason,
+            retry_in_ns=max(0, self._retry_ns - now) if self._phase is ColoPhase.BACKOFF else None,
+            fallbacks=self.fallbacks,
+            released_by_comparison=self._by_comparison,
+            released_by_checkpoint=self._by_checkpoint,
+            divergences=dict(self._divergences),
+            checkpoint_interval_ns=_mean(self._epoch_lengths),
+            rollback_ns=_mean(self._rollbacks),
+            vm_lost_ns=max(0, now - lost[1]) if lost else None,
+            last_vm_lost_ns=self._last_lost_ns,
+        )
+
+    # ------------------------------------------------------------ events
+
+    def tick(self, obstacle: Problem | None, now: int) -> None:
+        """`obstacle`: what prevents COLO at present. It causes no backoff."""
+        if self._phase is ColoPhase.BACKOFF and now < self._retry_ns:
+            return
+        if obstacle is not None:
+            self._enter(ColoPhase.STOPPED, obstacle, now)
+        elif not self.attempt:
+            self._attempts += 1
+            self._vm_exists, self._gain_ns = True, 0
+            self._enter(ColoPhase.STARTING, problems.CREATING, now)
+        elif self.active and (problem := self._check_wait(now) or self._check_rate(now)):
+            self.fail(problem, now)
+
+    def reported(self, report: ColoReport, now: int) -> Trigger | None:
+        """Process the secondary's report, which may be a repetition. Return the trigger for a checkpoint, if any."""
+        uncovered = report.base >= self._staged  # otherwise the checkpoint that replaces this VM has been taken
+        trigger = None
+        if report.lost and report.base >= self._acked:
+            self._lost = self._lost or (report.base, now)
+            trigger = Trigger.VM_LOST if uncovered else None
+        if report.attempt != self.attempt:
+            return trigger
+        if not self.attempt:
+            self._vm_exists = report.state not in (SecondaryVmState.NONE, SecondaryVmState.FAILED)
+        elif report.state is SecondaryVmState.FAILED:
+            self.fail(problems.vm_failed(report.problem), now)
+        elif report.state not in (SecondaryVmState.NONE, SecondaryVmState.CREATING):
+            self._on_running(report, now)
+            if report.state is SecondaryVmState.DIVERGED and uncovered:
+                trigger = trigger or Trigger.DIVERGED
+        return trigger
+
+    def staged(self, epoch: int, now: int) -> int | None:
+        """Record a checkpoint. Return the time since the previous one, if COLO has been in effect for all of it."""
+        previous = self._staged_ns
+        self._staged, self._staged_ns, self._grace_ns = epoch, now, self._max_grace_ns
+        if not self.active:
+            return None
+        self._long_epoch = epoch + 1
+        self._rate.checkpoints += 1
+        self._wait.checkpoints += 1
+        if previous <= self._entered_ns:
+            return None
+        self._epoch_lengths.append(now - previous)
+        return now - previous
+
+    def acked(self, epoch: int, ack_ns: int, now: int) -> None:
+        """Record the ack of an epoch, `ack_ns` after the start of its pause."""
+        self._acked = epoch
+        if epoch > self._long_epoch:
+            self._remus_acks.append(ack_ns)
+        if self._lost is not None and epoch > self._lost[0]:
+            self._last_lost_ns = now - self._lost[1]
+            self._lost = None
+
+    def released(self, releases: Releases) -> None:
+        """Record the frames that have left since the last call."""
+        self._by_comparison += releases.by_comparison
+        self._by_checkpoint += releases.by_checkpoint
+        self._wait.frames += releases.by_comparison + releases.by_checkpoint
+        self._wait.wait_ns += releases.wait_ns
+
+    def fail(self, problem: Problem, now: int) -> None:
+        """End the current attempt, if there is one, and fall back to Remus."""
+        if not self.attempt:
+            return
+        long_enough = max(BACKOFF_RESET_NS, BACKOFF_RESET_WINDOWS * WINDOW_INTERVALS * self._interval_ns)
+        if self.active and now - self._entered_ns >= long_enough:
+            self._backoff_ns = FIRST_BACKOFF_NS
+        self.fallbacks += 1
+        self._retry_ns = now + min(max(self._backoff_ns, -self._gain_ns * BACKOFF_PER_LOSS), MAX_BACKOFF_NS)
+        self._backoff_ns = min(2 * self._backoff_ns, MAX_BACKOFF_NS)
+        self._enter(ColoPhase.BACKOFF, problem, now)
+
+    def _on_running(self, report: ColoReport, now: int) -> None:
+        if not self.active:
+            self._enter(ColoPhase.ACTIVE, None, now)
+            self._rate, self._wait, self._long_epoch = _Window(now), _Window(now), self._staged + 1
+            self._vm_was_ready = False
+        if self._vm_was_ready and report.base > self._rolled_back:  # the first one builds the VM, and is not counted
+            self._rollbacks.append(report.rollback_ns)
+            self.rollback_count += 1
+        self._vm_was_ready |= report.state is not SecondaryVmState.ROLLING_BACK
+        self._rolled_back = report.base
+        if report.base == self._staged:  # the VM is ready, and gets as long again for the input that it has missed
+            self._grace_ns = min(self._grace_ns, 2 * (now - self._staged_ns))
+        if report.state is SecondaryVmState.DIVERGED and report.base > self._diverged:
+            self._diverged = report.base
+            self._divergences[report.divergence or "unknown"] += 1
+            self._rate.divergences += 1
+            self._wait.divergences += 1
+
+    def _check_rate(self, now: int) -> Problem | None:
+        window, elapsed = self._rate, now - self._rate.start
+        if elapsed < WINDOW_INTERVALS * self._interval_ns:
+            return None
+        self._rate = _Window(now)
+        if window.checkpoints * self._interval_ns < MAX_CHECKPOINT_SHARE * elapsed:
+            return None
+        return problems.too_many_checkpoints(elapsed // window.checkpoints, self._interval_ns, diverged=window.diverged)
+
+    def _check_wait(self, now: int) -> Problem | None:
+        window, elapsed, shortest = self._wait, now - self._wait.start, WINDOW_INTERVALS * self._interval_ns
+        if elapsed < shortest:
+            return None
+        remus_ns = self._interval_ns // 2 + (_mean(self._remus_acks) or 0)
+        if window.frames < WINDOW_FRAMES and window.wait_ns <= WINDOW_FRAMES * remus_ns:
+            return None  # the missing frames could change the result
+        self._wait = _Window(now)
+        mean_ns = window.wait_ns // window.frames
+        self._gain_ns = min(self._gain_ns + elapsed * (remus_ns - mean_ns) // remus_ns, CREDIT_WINDOWS * shortest)
+        return problems.waits_too_long(mean_ns, remus_ns, diverged=window.diverged) if self._gain_ns < 0 else None
+
+    def _enter(self, phase: ColoPhase, reason: Problem | None, now: int) -> None:
+        self._phase, self.reason, self._entered_ns = phase, reason, now
+
+
+def _mean(values: deque[int]) -> int | None:
+    return sum(values) // len(values) if values else None

@@ -1,0 +1,106 @@
+"""The output frames that wait for a vouch or a checkpoint, as the packet mirror shows them. Pure; times are ns."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+from checkpointd.wire.frames import FrameError
+
+if TYPE_CHECKING:
+    from checkpointd.wire.frames import Vouch
+
+
+class Releases(NamedTuple):
+    """Totals of released frames."""
+
+    by_comparison: int = 0
+    by_checkpoint: int = 0
+    wait_ns: int = 0  # the sum of their times in the output buffer
+
+    def since(self, earlier: Releases) -> Releases:
+        return Releases(*(now - before for now, before in zip(self, earlier, strict=True)))
+
+
+class WaitingFrame(NamedTuple):
+    output_epoch: int
+    since: int
+
+
+class _OutputEpoch:
+    def __init__(self) -> None:
+        self.frames: deque[tuple[int, int]] = deque()  # number and time of each unreleased frame that has a record
+        self.seen = 0  # the highest number
+        self.released = 0  # the frames up to this number have left
+
+
+class WaitingFrames:
+    """Checks each vouch, and measures how long frames wait."""
+
+    def __init__(self) -> None:
+        self._epochs: dict[int, _OutputEpoch] = {}  # by the output buffer's number
+        self._opened_by: dict[int, int] = {}  # for each possible base: the output epoch that its checkpoint opened
+        self._closed = -1  # the last output epoch that a checkpoint has closed
+        self._released = -1  # the last one that an ack has released
+        self.releases = Releases()  # any thread may read it
+
+    def buffered(self, output_epoch: int, number: int, now: int) -> None:
+        """Record a frame. A gap in the numbers stands for frames whose records were lost."""
+        if output_epoch <= self._released:  # the ack has overtaken the record
+            return
+        epoch = self._epochs.get(output_epoch) or self._epochs.setdefault(output_epoch, _OutputEpoch())
+        epoch.frames.append((number, now))
+        epoch.seen = number
+
+    def checkpoint(self, epoch: int, closed: int) -> None:
+        """Record that the checkpoint of `epoch` has closed the output epoch `closed`."""
+        self._opened_by[epoch] = closed + 1
+        self._closed = closed
+
+    def vouched(self, vouch: Vouch, now: int) -> bool:
+        """Return whether the frames of a vouch must be released now (invariant 1). Raises FrameError if the secondary
+        VM cannot have produced them: a failover to a later checkpoint could then revoke them.
+        """
+        opened = self._opened_by.get(vouch.base)
+        if opened is None:  # obsolete: a later ack has released its output epoch
+            return False
+        if vouch.output_epoch != opened:
+            raise FrameError("output epoch of VOUCH", f"is {vouch.output_epoch}, but its base has opened {opened}")
+        epoch = self._epochs.get(opened) or _OutputEpoch()
+        if vouch.count > epoch.seen:
+            raise FrameError("count of VOUCH", f"is {vouch.count}, but only {epoch.seen} frames were mirrored")
+        if vouch.count <= epoch.released:
+            return False
+        frames, wait_ns = self._remove(epoch, vouch.count, now)
+        old = self.releases
+        self.releases = Releases(old.by_comparison + frames, old.by_checkpoint, old.wait_ns + wait_ns)
+        return True
+
+    def acked(self, closed: int, now: int) -> None:
+        """Record that an ack has released all output epochs up to `closed`."""
+        self._released = closed
+        self._opened_by = {base: opened for base, opened in self._opened_by.items() if opened > closed}
+        for number in [number for number in self._epochs if number <= closed]:
+            epoch = self._epochs.pop(number)
+            frames, wait_ns = self._remove(epoch, epoch.seen, now)
+            old = self.releases
+            self.releases = Releases(old.by_comparison, old.by_checkpoint + frames, old.wait_ns + wait_ns)
+
+    @property
+    def oldest(self) -> WaitingFrame | None:
+        """The oldest frame that no checkpoint covers."""
+        for number, epoch in self._epochs.items():
+            if number > self._closed and epoch.frames:
+                return WaitingFrame(number, epoch.frames[0][1])
+        return None
+
+    @staticmethod
+    def _remove(epoch: _OutputEpoch, count: int, now: int) -> tuple[int, int]:
+        """Remove the frames up to number `count`. Return how many there were, and the sum of their waits."""
+        first, wait_ns = epoch.released, 0
+        while epoch.frames and epoch.frames[0][0] <= count:
+            number, since = epoch.frames.popleft()
+            wait_ns += (number - epoch.released) * max(0, now - since)
+            epoch.released = number
+        epoch.released = count
+        return count - first, wait_ns

@@ -1,0 +1,1 @@
+"""COLO on the secondary (docs/design/colo.md)."""

@@ -1,0 +1,344 @@
+"""The comparator: decides which of the primary VM's frames the secondary VM vouches for (docs/design/comparator.md).
+
+A frame matches if no client could notice a promotion of the secondary VM right after its release. The comparator is a
+pure state machine, without I/O or a clock. A frame that never matches is released by the primary's next checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
+from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.net.packets import RST, SYN, Datagram, Packet, Segment
+from checkpointd.secondary.colo.neighbours import NeighbourTable
+from checkpointd.secondary.colo.tcp_stream import ITEM_COST, SentState, TcpStream, Verdict, distance, end_of, summarize
+from checkpointd.wire.messages import Divergence
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable
+
+_CHECKPOINTS_KEPT: Final = 16  # a VM whose base is older is obsolete
+_REPLAYED_MAX: Final = 256  # segments; the slots of a Xen guest's receive ring
+
+_Connection = tuple[int, bytes, bytes, bytes]  # interface, VLAN, the guest's address and port, the peer's
+
+
+@dataclass(frozen=True)
+class ComparatorLimits:
+    flows: int = 8192  # in each table; every checkpoint empties the table of compared flows
+    # Bytes in each of: unmatched output, input for the VM, records that wait for a rollback. Above the largest default
+    # TCP window (6 MiB), and at most 32,768 frames, which take a fraction of a second to process.
+    size: int = COMPARATOR_MEMORY // 4
+
+
+class _Comparison:
+    """Compares one output epoch of the primary VM with the output of one run of the secondary VM."""
+
+    def __init__(self, limits: ComparatorLimits, history: dict[_Connection, SentState]) -> None:
+        self.vouched = 0
+        self.divergence: Divergence | None = None
+        self.accepting = True  # whether further frames of the primary VM can match
+        self._limits = limits
+        self._history = history
+        self._pending: deque[tuple[Segment | Datagram, TcpStream | deque[bytes], int]] = deque()  # with flow and cost
+        self._streams: dict[_Connection, TcpStream] = {}
+        self._datagrams: dict[Hashable, deque[bytes]] = {}  # the secondary VM's unmatched payloads
+        self._size = 0
+
+    def diverge(self, cause: Divergence) -> None:
+        self.divergence = self.divergence or cause
+        self.accepting = False
+
+    def primary_output(self, record: MirrorRecord, packet: Packet) -> None:
+        """Queue a frame. Call this before the frame enters the history, which must describe the base checkpoint."""
+        if not self.accepting:
+            return
+        if record.number != self.vouched + len(self._pending) + 1:
+            self.diverge(Divergence.RECORD_LOST)
+            return
+        if packet is None:
+            self.diverge(Divergence.UNPARSED)
+            return
+        cost = len(record.data) + ITEM_COST
+        flow: TcpStream | deque[bytes] | None
+        if isinstance(packet, Segment):
+            flow = self._stream((record.interface, packet.vlan, packet.source, packet.destination))
+            if flow is not None and not packet.flags & RST:
+                flow.inherit(packet)
+                if packet.flags & SYN and flow.compare(packet) is not Verdict.MATCH:
+                    self.diverge(Divergence.NEW_CONNECTION)
+                    return
+        else:
+            flow = self._payloads(record.interface, packet, cost)
+        if flow is not None and self._has_space(cost):
+            self._size += cost
+            self._pending.append((packet, flow, cost))
+            if len(self._pending) == 1:
+                self._advance()
+
+    def vm_output(self, interface: int, packet: Segment | Datagram, length: int) -> None:
+        flow: TcpStream | deque[bytes] | None
+        if not self._has_space(length + ITEM_COST):
+            return
+        if isinstance(packet, Segment):
+            flow = self._stream((interface, packet.vlan, packet.source, packet.destination))
+            if flow is not None:
+                self._size -= flow.size
+                flow.add(packet)
+                self._size += flow.size
+        else:
+            flow = self._payloads(interface, packet, length)
+            if flow is not None:
+                flow.extend(packet.payloads)
+                for payload in packet.payloads:
+                    self._size += len(payload) + ITEM_COST
+        if self._pending and self._pending[0][1] is flow:
+            self._advance()
+
+    def syn_received(self, connection: _Connection, syn: Segment) -> None:
+        """Note a peer's SYN. The VM's answer would show a reuse of the ports too, but its capture may be lost."""
+        stream = self._stream(connection)
+        if stream is not None and not stream.is_opened_by(syn):
+            stream.reopened = True
+
+    def _has_space(self, cost: int) -> bool:
+        if self._size + cost > self._limits.size:
+            self.diverge(Divergence.MEMORY_LIMIT)
+            return False
+        return True
+
+    def _has_space_for_flow(self) -> bool:
+        if len(self._streams) + len(self._datagrams) >= self._limits.flows:
+            self.diverge(Divergence.FLOW_LIMIT)
+            return False
+        return True
+
+    def _stream(self, connection: _Connection) -> TcpStream | None:
+        stream = self._streams.get(connection)
+        if stream is None and self._has_space_for_flow():
+            stream = self._streams[connection] = TcpStream(self._history.get(connection))
+        return stream
+
+    def _payloads(self, interface: int, datagram: Datagram, length: int) -> deque[bytes] | None:
+        key = (interface, datagram.flow)
+        payloads = self._datagrams.get(key)
+        if payloads is None and self._has_space_for_flow():
+            payloads = self._datagrams[key] = deque()
+            self._size += length - sum(map(len, datagram.payloads))  # the key may contain all the rest of the frame
+        return payloads
+
+    def _advance(self) -> None:
+        """Vouch for the oldest pending frames, as far as they match."""
+        pending = self._pending
+        while pending:
+            packet, flow, cost = pending[0]
+            if isinstance(flow, TcpStream):
+                assert isinstance(packet, Segment)
+                self._size -= flow.size
+                verdict = flow.compare(packet)
+                self._size += flow.size
+            else:
+                assert isinstance(packet, Datagram)
+                verdict = self._compare_payloads(packet.payloads, flow)
+            if verdict is Verdict.WAIT:
+                return
+            if verdict is not Verdict.MATCH:
+                self.diverge(Divergence.PAYLOAD if verdict is Verdict.OTHER_PAYLOAD else Divergence.TCP_CLOSE)
+                pending.clear()
+                return
+            pending.popleft()
+            self._size -= cost
+            self.vouched += 1
+
+    def _compare_payloads(self, payloads: tuple[bytes, ...], unmatched: deque[bytes]) -> Verdict:
+        if len(unmatched) < len(payloads):
+            return Verdict.WAIT
+        for payload in payloads:
+            if unmatched.popleft() != payload:
+                return Verdict.OTHER_PAYLOAD
+            self._size -= len(payload) + ITEM_COST
+        return Verdict.MATCH
+
+
+class Comparator:
+    """The comparator and the input queue for one packet mirror, across all rollbacks of the secondary VM.
+
+    Pass every record to record(). Between start() and stop(), also pass the VM's frames to vm_output(). After either,
+    call deliver(), and read `vouched` and `divergence`. `parse` reads the backend's frames, and must not raise.
+    """
+
+    def __init__(self, parse: Callable[[bytes], Packet], limits: ComparatorLimits | None = None) -> None:
+        self._parse = parse
+        self._limits = limits or ComparatorLimits()
+        self._closed: dict[int, int] = {}  # the output epoch that each recent checkpoint closed
+
+        # Records are *processed* in order. Those of an output epoch wait while a VM could still start before it.
+        self._waiting: deque[MirrorRecord] = deque()
+        self._waiting_size = 0
+        self._processed = -1  # the highest output epoch whose records do not wait
+
+        # What the processed records have shown.
+        self._history: OrderedDict[_Connection, SentState] = OrderedDict()
+        self._recent_input: deque[tuple[MirrorRecord, _Connection, Segment]] = deque(maxlen=_REPLAYED_MAX)
+        self._neighbours = NeighbourTable(self._limits.flows)
+
+        # The current run of the secondary VM.
+        self._base: int | None = None
+        self._comparison: _Comparison | None = None
+        self._early_output: list[tuple[int, bytes]] = []  # until the base's CHECKPOINT record arrives
+        self._early_size = 0
+        self._input: deque[tuple[int, bytes]] = deque()
+        self._input_size = 0
+        self.output_epoch: int | None = None  # the one being compared; None until the base's CHECKPOINT record arrives
+
+    @property
+    def vouched(self) -> int:
+        """The number of frames of `output_epoch`, from its first, that may be released."""
+        return self._comparison.vouched if self._comparison else 0
+
+    @property
+    def divergence(self) -> Divergence | None:
+        """The first reason for a checkpoint since start(). Frames before the one that caused it may still match."""
+        return self._comparison.divergence if self._comparison else None
+
+    @property
+    def has_input(self) -> bool:
+        return bool(self._input)
+
+    def start(self, base: int) -> None:
+        """Start comparing with a VM that runs from the checkpoint of epoch `base`, and queue its input since then."""
+        self.stop()
+        self._base = base
+        if base in self._closed:
+            self._begin(self._closed[base])
+
+    def stop(self) -> None:
+        """End the comparison, and drop the VM's input and output."""
+        self._base = self._comparison = self.output_epoch = None
+        self._early_output, self._early_size = [], 0
+        self._input.clear()
+        self._input_size = 0
+
+    def record(self, record: MirrorRecord) -> None:
+        """Process the next record of the packet mirror."""
+        if record.kind is RecordKind.CHECKPOINT:
+            self._checkpoint(record.number, record.output_epoch)
+        elif record.output_epoch <= self._processed:
+            self._process(record)
+        else:
+            self._waiting.append(record)
+            self._waiting_size += len(record.data) + ITEM_COST
+            while self._waiting_size > self._limits.size:
+                self._process_through(self._waiting[0].output_epoch)
+
+    def vm_output(self, interface: int, data: bytes) -> None:
+        """Process a frame of the secondary VM. A frame without a counterpart is no divergence."""
+        if self._comparison is None:
+            if self._base is not None and self._early_size < self._limits.size:
+                self._early_output.append((interface, data))
+                self._early_size += len(data) + ITEM_COST
+            return
+        packet = self._parse(data)
+        if packet is None:
+            return
+        self._comparison.vm_output(interface, packet, len(data))
+        if isinstance(packet, Datagram) and packet.solicited and packet.sender:
+            answer = self._neighbours.answer(interface, packet.sender, packet.solicited)
+            if answer:
+                self._queue_input(interface, answer)
+
+    def deliver(self, send: Callable[[int, bytes], bool]) -> None:
+        """Pass the queued input to `send(interface, data)`, in order. If that returns False, the frame stays queued."""
+        queue = self._input
+        while queue and send(*queue[0]):
+            self._input_size -= len(queue.popleft()[1]) + ITEM_COST
+
+    def _checkpoint(self, epoch: int, closed: int) -> None:
+        self._closed[epoch] = closed
+        if len(self._closed) > _CHECKPOINTS_KEPT:
+            del self._closed[next(iter(self._closed))]
+        if epoch == self._base and self._comparison is None:
+            self._begin(closed)
+        self._process_through(closed - 1)  # a rollback to the previous checkpoint may still be under way
+
+    def _begin(self, closed: int) -> None:
+        missed = self._processed > closed
+        self._process_through(closed)
+        self._comparison = _Comparison(self._limits, self._history)
+        self.output_epoch = closed + 1
+        if missed:  # the VM's input is gone, and the history is ahead of its base
+            self._comparison.accepting = False
+            if closed == max(self._closed.values()):  # otherwise the checkpoint that a divergence causes exists already
+                self._comparison.diverge(Divergence.RECORD_LOST)
+            return
+        self._replay_unacknowledged(closed)
+        self._process_through(closed + 1)
+        early, self._early_output = self._early_output, []
+        for interface, data in early:
+            self.vm_output(interface, data)
+
+    def _replay_unacknowledged(self, closed: int) -> None:
+        """Queue the TCP segments that may have been in the guest's receive ring, which a restored guest discards."""
+        latest = {connection: segment for _, connection, segment in self._recent_input}
+        for record, connection, segment in self._recent_input:
+            if record.output_epoch < closed - 1:
+                continue
+            sent, end = self._history.get(connection), end_of(segment)
+            unacknowledged = end != segment.seq and (sent is None or distance(end, sent.last.ack) > 0)
+            if unacknowledged or segment is latest[connection]:  # the latest has the peer's ack and window
+                self._queue_input(record.interface, record.data)
+
+    def _process_through(self, output_epoch: int) -> None:
+        if output_epoch <= self._processed:
+            return
+        self._processed = output_epoch
+        records, self._waiting = self._waiting, deque()
+        for record in records:
+            if record.output_epoch <= output_epoch:
+                self._waiting_size -= len(record.data) + ITEM_COST
+                self._process(record)
+            else:
+                self._waiting.append(record)
+
+    def _process(self, record: MirrorRecord) -> None:
+        comparison = self._comparison if record.output_epoch == self.output_epoch else None
+        packet = self._parse(record.data)
+        if record.kind is RecordKind.INPUT:
+            self._process_input(record, packet, comparison)
+            return
+        if comparison:
+            comparison.primary_output(record, packet)
+        elif self._comparison and self.output_epoch is not None and record.output_epoch > self.output_epoch:
+            self._comparison.accepting = False  # the history is about to get ahead of the base
+        if isinstance(packet, Segment):
+            connection = (record.interface, packet.vlan, packet.source, packet.destination)
+            sent = self._history.pop(connection, None)
+            if not packet.flags & RST:
+                self._history[connection] = summarize(sent, packet)
+                if len(self._history) > self._limits.flows:
+                    self._history.popitem(last=False)
+
+    def _process_input(self, record: MirrorRecord, packet: Packet, comparison: _Comparison | None) -> None:
+        if comparison:
+            self._queue_input(record.interface, record.data)
+        if packet is None:
+            return
+        if sender := packet.sender:
+            self._neighbours.learn(record.interface, sender)
+        if isinstance(packet, Segment):
+            connection = (record.interface, packet.vlan, packet.destination, packet.source)
+            if not packet.flags & SYN:
+                self._recent_input.append((record, connection, packet))
+            elif comparison and packet.flags == SYN:
+                comparison.syn_received(connection, packet)
+
+    def _queue_input(self, interface: int, data: bytes) -> None:
+        cost = len(data) + ITEM_COST
+        if self._input_size + cost <= self._limits.size:
+            self._input.append((interface, data))
+            self._input_size += cost
+        elif self._comparison:
+            self._comparison.diverge(Divergence.MEMORY_LIMIT)

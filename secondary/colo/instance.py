@@ -1,0 +1,130 @@
+"""A secondary VM with its disk overlay, shared by the rollback thread and the replica thread."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError, HypervisorError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.hypervisor.base import DomainInfo, ReplicaView, SecondaryVm
+
+log = logging.getLogger(__name__)
+
+
+class VmEndedError(HypervisorError):
+    """The secondary VM can no longer be promoted."""
+
+
+def log_bug(uuid: str) -> None:
+    """Log the exception that is being handled."""
+    log.exception(
+        "%s: Unexpected error in COLO mode. Replication continues. Report this as a bug, with the output of "
+        "`checkpointd diagnose`.",
+        uuid,
+    )
+
+
+class VmInstance:
+    """Serializes the blocking calls of one secondary VM, and keeps the order of its promotion: drain, merge, promote.
+
+    The methods raise only CheckpointdError, because a bug in a secondary VM must not end the daemon.
+    """
+
+    def __init__(self, uuid: str, vm: SecondaryVm, overlay: DiskOverlay | None, replica: ReplicaView) -> None:
+        """Takes ownership of `vm` and `overlay`. Close this before `replica`."""
+        self.vm = vm  # the main thread uses its non-blocking methods
+        self.overlay = overlay  # None: the guest has no disks
+        self._uuid = uuid
+        self._replica = replica
+        self._lock = threading.Lock()
+        self._drained = False  # for the promotion: the overlay is final, and may be on the volumes
+        self._merged = False
+        self._closed = False
+
+    def rollback(self) -> int:
+        """Reset the VM to the last committed epoch, and return that epoch."""
+        with self._exclusive():
+            failpoints.point("secondary.before-rollback")
+            base = self.vm.rollback(self._replica)
+            failpoints.point("secondary.after-rollback")
+            return base
+
+    def pause(self) -> None:
+        with self._exclusive():
+            if not self._drained:
+                self.vm.pause()
+
+    def merge(self, merge_overlay: Callable[[DiskOverlay], None]) -> None:
+        """Stop the VM and pass its overlay to `merge_overlay`, unless that has succeeded before. Raises VmEndedError
+        only while the volumes are certain to be those of the checkpoint.
+        """
+        with self._exclusive():
+            if not self._drained:
+                with self._detecting_end():
+                    self.vm.drain()
+                self._drained = True
+            if not self._merged:
+                failpoints.point("secondary.before-merge")
+                if self.overlay is not None:
+                    merge_overlay(self.overlay)
+                self._merged = True
+                failpoints.point("secondary.after-merge")
+
+    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+        """Make the VM the guest, after merge(). May be retried after any error but VmEndedError."""
+        with self._exclusive(), self._detecting_end():
+            assert self._merged, "the VM's writes are not on the volumes"
+            return self.vm.promote(info, paused=paused)
+
+    def interrupt(self) -> None:
+        """Make a rollback fail soon. Never blocks."""
+        if not self._closed:
+            self.vm.interrupt()
+
+    def close(self) -> None:
+        """Destroy the VM unless it was promoted, and free the overlay. Interrupts a rollback. Idempotent. Never
+        raises.
+        """
+        self.interrupt()
+        with self._lock:
+            if self._closed:
+                return
+            self._closed = True
+            for resource in (self.vm, self.overlay):
+                try:
+                    if resource is not None:
+                        resource.close()
+                except Exception:  # noqa: BLE001 - logged
+                    log_bug(self._uuid)
+
+    @contextmanager
+    def _exclusive(self) -> Iterator[None]:
+        with self._lock:
+            if self._closed:
+                raise HypervisorError("the secondary VM has been destroyed")
+            try:
+                yield
+            except CheckpointdError:
+                raise
+            except OSError as error:
+                raise HypervisorError(str(error)) from error
+            except Exception as error:
+                log_bug(self._uuid)
+                raise HypervisorError(repr(error)) from error
+
+    @contextmanager
+    def _detecting_end(self) -> Iterator[None]:
+        try:
+            yield
+        except (CheckpointdError, OSError) as error:
+            if reason := self.vm.ended():
+                raise VmEndedError(reason) from error
+            raise

@@ -1,0 +1,262 @@
+"""The life cycle of one guest's secondary VM. Pure: no I/O and no clock.
+
+    none ─► opening ─► rolling-back ─► idle ─► comparing ─► paused
+     ▲                       ▲          │ ▲        │          │
+     │                       └──────────┘ └────────┴──────────┘
+     └───── closing ◄── any
+
+| from | to | when |
+|---|---|---|
+| none | opening | the primary requests a VM, and an epoch of its session is committed |
+| idle | rolling-back | a later epoch than the VM's base is committed, and none is pending. So rollbacks coalesce |
+| idle | comparing | the VM's base is the last acked epoch, and that is committed and audited |
+| comparing, paused | idle | a later epoch is acked |
+| comparing | paused | vouching has to stop, and the VM is the copy to promote |
+| any | closing | the VM has failed or is not wanted, and it is not the copy to promote |
+
+Safety is decided by the guest's SecondaryMachine, which permits each vouch and selects the copy to promote. This
+machine only reads that state. It never rolls back or destroys the copy to promote, and no commit or ack waits for it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from checkpointd.secondary.machine.problems import sentence
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import ColoReport, Divergence, SecondaryVmState
+
+if TYPE_CHECKING:
+    from checkpointd.secondary.machine.states import MachineState
+
+
+class VmPhase(Enum):
+    NONE = auto()
+    OPENING = auto()  # an OpenVm is in progress
+    ROLLING_BACK = auto()  # a RollBack is in progress
+    IDLE = auto()  # the VM is not compared: it is obsolete, or its base is not audited yet
+    COMPARING = auto()
+    PAUSED = auto()  # kept only as the copy to promote
+    CLOSING = auto()  # a CloseVm is in progress
+
+
+# ---------------------------------------------------------------- events
+
+
+@dataclass(frozen=True, slots=True)
+class VmRequested:
+    """The session's primary has sent COLO_REQUEST."""
+
+    attempt: int  # 0: no VM
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaChanged:
+    """The guest's SecondaryMachine has handled an event."""
+
+
+@dataclass(frozen=True, slots=True)
+class VmOpened:
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class RolledBack:
+    base: int
+
+
+@dataclass(frozen=True, slots=True)
+class VmReady:
+    """The VM that is being compared accepts input."""
+
+    rollback_ns: int  # since the start of its rollback
+
+
+@dataclass(frozen=True, slots=True)
+class Diverged:
+    cause: Divergence
+
+
+@dataclass(frozen=True, slots=True)
+class VmFailed:
+    """An OpenVm, a RollBack or the comparison has failed, or the VM has ended."""
+
+    text: str
+    ended: bool = False  # the VM can no longer be promoted
+
+
+@dataclass(frozen=True, slots=True)
+class VmClosed:
+    pass
+
+
+VmEvent = VmRequested | ReplicaChanged | VmOpened | RolledBack | VmReady | Diverged | VmFailed | VmClosed
+
+# ---------------------------------------------------------------- instructions
+
+
+@dataclass(frozen=True, slots=True)
+class OpenVm:
+    """Create the VM in place of the warm domain. Result: VmOpened or VmFailed."""
+
+
+@dataclass(frozen=True, slots=True)
+class RollBack:
+    """Reset the VM to the last committed epoch. Result: RolledBack or VmFailed."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartComparison:
+    base: int
+
+
+@dataclass(frozen=True, slots=True)
+class StopComparison:
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class PauseVm:
+    """Stop the VM, which gets no more input, so that its connections do not time out and its overlay does not fill."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReportEnd:
+    """Pass SecondaryVmEnded to the guest's SecondaryMachine."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class CloseVm:
+    """Interrupt a rollback, destroy the VM if there is one, and bring the warm domain back. Result: VmClosed."""
+
+
+VmInstruction = OpenVm | RollBack | StartComparison | StopComparison | PauseVm | ReportEnd | CloseVm
+
+
+class SecondaryVmMachine:
+    """handle() takes an event and returns instructions. Pass ReplicaChanged after each event of `replica`."""
+
+    def __init__(self, replica: MachineState) -> None:
+        self.phase = VmPhase.NONE
+        self.attempt: int | None = None  # of the session's last request; None: its primary does not use COLO
+        self.failure: Problem | None = None  # of this attempt
+        self.base: int | None = None  # of the VM; None: its first rollback has not ended
+        self.ready = False  # the VM is being compared, and accepts input
+        self._replica = replica
+        self._session = replica.session.number  # to which `attempt` belongs
+        self._vm_session: int | None = None  # whose description of the guest the VM has
+        self._divergence: Divergence | None = None
+        self._last_rollback = (0, 0)  # its base, and its duration in ns
+
+    @property
+    def is_active(self) -> bool:
+        """Whether ReplicaChanged can have an effect. False in Remus mode."""
+        return self.attempt is not None or self.phase is not VmPhase.NONE
+
+    @property
+    def has_vm(self) -> bool:
+        """Whether a VM exists or is being created, and is not being destroyed."""
+        return self.phase not in (VmPhase.NONE, VmPhase.CLOSING)
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether the driver has to report the end of the VM. A rollback revives a VM that has ended while obsolete."""
+        return self.phase in (VmPhase.COMPARING, VmPhase.PAUSED) and not self._replica.is_promoting_vm
+
+    def report(self) -> ColoReport:
+        """Return the state for the primary."""
+        state = self._reported_state()
+        return ColoReport(
+            self.attempt or 0,
+            state,
+            *self._last_rollback,
+            divergence=str(self._divergence or Divergence.VM_PAUSED) if state is SecondaryVmState.DIVERGED else None,
+            problem=self.failure,
+            lost=self._replica.session.vm_lost is not None,
+        )
+
+    def _reported_state(self) -> SecondaryVmState:
+        if self.failure:
+            return SecondaryVmState.FAILED
+        if self.phase is VmPhase.PAUSED or self._divergence:
+            return SecondaryVmState.DIVERGED
+        if not self.attempt:
+            return SecondaryVmState.NONE
+        if self.base is None:
+            return SecondaryVmState.CREATING
+        return SecondaryVmState.COMPARING if self.ready else SecondaryVmState.ROLLING_BACK
+
+    def handle(self, event: VmEvent) -> list[VmInstruction]:
+        out: list[VmInstruction] = []
+        if self._session != self._replica.session.number:
+            self._session, self.attempt, self.failure = self._replica.session.number, None, None
+        match event:
+            case VmRequested(attempt) if attempt != self.attempt:
+                self.attempt, self.failure = attempt, None
+            case VmOpened():
+                self.phase = VmPhase.IDLE
+            case RolledBack(base) if self.phase is VmPhase.ROLLING_BACK:
+                self.phase, self.base = VmPhase.IDLE, base
+            case VmReady(rollback_ns) if self.phase is VmPhase.COMPARING and self.base is not None:
+                self.ready, self._last_rollback = True, (self.base, rollback_ns)
+            case Diverged(cause) if self.phase is VmPhase.COMPARING:
+                self._divergence = self._divergence or cause
+            case VmFailed(text, ended) if self.has_vm:
+                out = self._on_failed(text, ended=ended)
+            case VmClosed():
+                self.phase = VmPhase.NONE
+        return out + self._advance()
+
+    def _on_failed(self, text: str, *, ended: bool) -> list[VmInstruction]:
+        self.failure = Problem(
+            "secondary-vm-failed",
+            f"The secondary VM has failed: {sentence(text)}",
+            "If this recurs, see the secondary's log.",
+        )
+        if not self._replica.promotes_vm:
+            return self._close()
+        return [*self._close(), ReportEnd(text)] if ended and self.is_watched else []
+
+    @property
+    def _is_wanted(self) -> bool:
+        return bool(self.attempt) and not self.failure and self._replica.may_vouch
+
+    def _advance(self) -> list[VmInstruction]:
+        replica, phase = self._replica, self.phase
+        if phase in (VmPhase.OPENING, VmPhase.CLOSING):
+            return []
+        if phase is VmPhase.NONE:
+            if not (self._is_wanted and replica.session.acked and replica.committed == replica.session.acked):
+                return []
+            self.phase, self._vm_session = VmPhase.OPENING, self._session
+            return [OpenVm()]
+        usable = self._is_wanted and self._vm_session == self._session
+        if replica.promotes_vm:
+            return [*self._leave(VmPhase.PAUSED), PauseVm()] if phase is VmPhase.COMPARING and not usable else []
+        obsolete = self.base != replica.session.replica_epoch
+        if not usable or (phase is VmPhase.PAUSED and not obsolete):
+            return self._close()
+        if phase is VmPhase.ROLLING_BACK or (phase is VmPhase.COMPARING and not obsolete):
+            return []
+        out = self._leave(VmPhase.IDLE)
+        if replica.pending:
+            return out
+        if obsolete or self.base is None:
+            self.phase = VmPhase.ROLLING_BACK
+            return [*out, RollBack()]
+        self.phase = VmPhase.COMPARING
+        return [StartComparison(self.base)]
+
+    def _leave(self, phase: VmPhase) -> list[VmInstruction]:
+        """Enter a phase in which the VM is not compared."""
+        out: list[VmInstruction] = [StopComparison()] if self.phase is VmPhase.COMPARING else []
+        self.phase, self.ready, self._divergence = phase, False, None
+        return out
+
+    def _close(self) -> list[VmInstruction]:
+        self.base = None
+        return [*self._leave(VmPhase.CLOSING), CloseVm()]

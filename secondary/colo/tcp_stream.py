@@ -1,0 +1,243 @@
+"""What the secondary VM has sent and acknowledged on one TCP connection (docs/design/comparator.md).
+
+A *position* is a sequence number that does not wrap: the integer with the same low 32 bits that is nearest to the
+highest position so far.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from enum import Enum, auto
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from checkpointd.net.packets import ACK, FIN, RST, SYN, Segment
+
+# Bytes charged for each stored frame or chunk besides its data. More than Python needs, so that a limit in bytes also
+# limits the number of frames, and thereby the time to process them.
+ITEM_COST: Final = 1024
+_RANGES_MAX: Final = 32  # disjoint ranges per direction; SACK reports at most 4 at a time
+_VARIANTS_MAX: Final = 4  # paths and resets per connection; normally there is one
+_MASK: Final = 0xFFFF_FFFF
+_HALF: Final = 0x8000_0000
+_BEGINNING: Final = -(1 << 62)  # before every position
+_END_OF_CHUNK: Final = itemgetter(1)
+
+
+def distance(number: int, reference: int) -> int:
+    """Return by how many bytes a sequence number is after `reference`; negative if it is before (RFC 1982)."""
+    return ((number - reference + _HALF) & _MASK) - _HALF
+
+
+def end_of(segment: Segment) -> int:
+    """Return the sequence number after the segment. SYN and FIN take one each."""
+    flags = segment.flags
+    return (segment.seq + len(segment.payload) + (flags & FIN) + (flags >> 1 & 1)) & _MASK
+
+
+class Verdict(Enum):
+    MATCH = auto()
+    WAIT = auto()  # more output of the secondary VM may still produce a match
+    OTHER_PAYLOAD = auto()
+    OTHER_END = auto()  # one VM closed the stream where the other continued it
+
+
+class SentState(NamedTuple):
+    """A summary of the primary VM's segments on a connection. A later checkpoint contains at least this state."""
+
+    end: int  # the highest sequence number sent, plus one
+    last: Segment  # for its path, ack and SACK blocks; without payload
+    syn: tuple[int, int] | None  # the sequence and ack numbers of the SYN
+    fin: bool  # `end` includes a FIN
+
+    def is_continued_by(self, segment: Segment) -> bool:
+        """Return whether a segment belongs to this connection, rather than to a later one with the same ports.
+
+        The record of the later connection's SYN may have been lost, so this requires an exact match of 32 bits.
+        """
+        if segment.flags & SYN:
+            return self.syn == (segment.seq, segment.ack) and segment.path == self.last.path
+        return segment.seq == self.end or segment.ack == self.last.ack or end_of(segment) == self.end
+
+
+def summarize(state: SentState | None, segment: Segment) -> SentState:
+    """Return the state after the primary VM has sent a segment other than a reset."""
+    vlan, source, destination, path, seq, ack, flags, sacks, payload = segment
+    end = end_of(segment)
+    last = Segment(vlan, source, destination, path, seq, ack, flags, sacks, b"") if payload else segment
+    if state is None or not state.is_continued_by(segment):
+        return SentState(end, last, (seq, ack) if flags & SYN else None, bool(flags & FIN))
+    if distance(end, state.end) > 0:
+        return SentState(end, last, state.syn, bool(flags & FIN))
+    return SentState(state.end, last, state.syn, state.fin or (bool(flags & FIN) and end == state.end))
+
+
+class _Ranges:
+    """A set of positions, as the sorted edges of disjoint half-open ranges."""
+
+    __slots__ = ("edges",)
+
+    def __init__(self) -> None:
+        self.edges: list[int] = []
+
+    def add(self, start: int, end: int) -> bool:
+        """Add a non-empty range. Returns False, and changes nothing, if there would be too many."""
+        edges = self.edges
+        low, high = bisect_left(edges, start), bisect_right(edges, end)
+        if low == high and not low & 1 and len(edges) >= 2 * _RANGES_MAX:
+            return False
+        edges[low:high] = (start, end)[low & 1 : 2 - (high & 1)]
+        return True
+
+    def covers(self, start: int, end: int) -> bool:
+        index = bisect_right(self.edges, start)
+        return bool(index & 1) and end <= self.edges[index]
+
+    def gaps(self, start: int, end: int) -> list[tuple[int, int]]:
+        """Return the parts of a range that are not in the set."""
+        low, high = bisect_right(self.edges, start), bisect_left(self.edges, end)
+        edges = [start, *self.edges[low:high], end]
+        return [(edges[index], edges[index + 1]) for index in range(low & 1, len(edges) - 1, 2)]
+
+
+class TcpStream:
+    """One connection of the secondary VM, from its base checkpoint on. `size` is the memory it holds, in bytes."""
+
+    __slots__ = (
+        "_acked", "_chunks", "_end", "_fin", "_paths", "_received", "_resets", "_sent", "base", "reopened", "size"
+    )  # fmt: skip
+
+    def __init__(self, base: SentState | None) -> None:
+        self.base = base  # what the base checkpoint contains, if it is the same connection
+        self.reopened = False  # the VM may have a new connection with these ports, whose segments prove nothing
+        self.size = 0
+        self._paths: list[bytes] = []  # empty until anything is known
+        self._resets: list[tuple[int, int, int, bytes]] = []
+        self._end = 0  # the highest position sent, plus one
+        self._fin: int | None = None  # the position of the FIN
+        self._sent = _Ranges()  # payload that the VM has sent. Whatever is not in _chunks is known to be equal
+        self._chunks: list[tuple[int, int, bytes]] = []  # start, end, data: sent but not compared; sorted, disjoint
+        self._acked: int | None = None  # the position of the cumulative ack
+        self._received = _Ranges()  # what the VM's SACK blocks have covered
+
+    def is_opened_by(self, syn: Segment) -> bool:
+        """Return whether a peer's SYN is a duplicate of the one that opened this connection."""
+        return self.base is not None and self.base.syn is not None and self.base.syn[1] == (syn.seq + 1) & _MASK
+
+    def add(self, segment: Segment) -> None:
+        """Record a segment of the secondary VM."""
+        _, _, _, path, seq, ack, flags, _, payload = segment
+        if flags & RST:
+            reset = (seq, ack, flags, path)
+            if reset not in self._resets:
+                self._resets = [*self._resets[1 - _VARIANTS_MAX :], reset]
+            return
+        if flags & SYN:
+            self.reopened |= self.base is None or not self.base.is_continued_by(segment)
+            return
+        if self.reopened:
+            return
+        start = self._note(segment, seq)
+        end = start + len(payload)
+        if flags & FIN:
+            self._fin = end
+        self._end = max(self._end, end + (flags & FIN))
+        if not payload:
+            return
+        edges = self._sent.edges
+        if edges and edges[-1] == start:  # in order, as nearly always
+            edges[-1] = end
+            self._chunks.append((start, end, payload))
+            self.size += len(payload) + ITEM_COST
+            return
+        gaps = self._sent.gaps(start, end)
+        if self._sent.add(start, end):
+            for low, high in gaps:
+                insort(self._chunks, (low, high, payload[low - start : high - start]))
+                self.size += high - low + ITEM_COST
+
+    def compare(self, segment: Segment) -> Verdict:
+        """Decide whether the secondary VM could have sent this segment of the primary VM.
+
+        Equal bytes are freed, and count as equal from then on. So call this for no later segment until it has matched.
+        """
+        _, _, _, path, seq, ack, flags, sacks, payload = segment
+        if flags & RST:
+            return Verdict.MATCH if (seq, ack, flags, path) in self._resets else Verdict.WAIT
+        if flags & SYN:
+            return Verdict.MATCH if self.base is not None and self.base.is_continued_by(segment) else Verdict.WAIT
+        if not self._paths:
+            return Verdict.WAIT
+        start = self._end + distance(seq, self._end)
+        end = start + len(payload)
+        if payload:
+            if self._chunks and not self._consume(start, end, payload):
+                return Verdict.OTHER_PAYLOAD
+            if self._fin is not None and end > self._fin:
+                return Verdict.OTHER_END
+            if not self._sent.covers(start, end):
+                return Verdict.WAIT
+        if flags & FIN and self._fin != end:
+            return Verdict.WAIT if self._fin is None and self._end <= end else Verdict.OTHER_END
+        # A peer ignores window updates with a lower sequence number than the last one, so `start` matters in a pure
+        # ack.
+        acked = self._acked
+        if start > self._end or path not in self._paths or acked is None or distance(ack, acked) > 0:
+            return Verdict.WAIT
+        for left, right in sacks:
+            low, high = acked + max(distance(left, acked), 0), acked + distance(right, acked)
+            if high > acked and not self._received.covers(low, high):
+                return Verdict.WAIT
+        return Verdict.MATCH
+
+    def inherit(self, segment: Segment) -> None:
+        """Add what the base checkpoint contains, if this segment of the primary VM proves that it is its connection."""
+        base = self.base
+        if base is None or self._sent.edges[:1] == [_BEGINNING] or not base.is_continued_by(segment):
+            return
+        end = self._note(base.last, base.end)
+        self._end = max(self._end, end)
+        self._sent.add(_BEGINNING, end)
+        if base.fin:
+            self._fin = end - 1
+
+    def _note(self, segment: Segment, seq: int) -> int:
+        """Record a segment's path and what it acknowledges. Returns the position of `seq`."""
+        if segment.path not in self._paths:
+            if not self._paths:
+                self._end = seq
+            self._paths = [*self._paths[1 - _VARIANTS_MAX :], segment.path]
+        if segment.flags & ACK:
+            acked = segment.ack if self._acked is None else self._acked + max(distance(segment.ack, self._acked), 0)
+            self._acked = acked
+            if segment.sacks:
+                self._received.add(_BEGINNING, acked)  # merges the ranges that no longer matter
+                for left, right in segment.sacks:
+                    low, high = acked + distance(left, acked), acked + distance(right, acked)
+                    if low < high:
+                        self._received.add(low, high)
+        return self._end + distance(seq, self._end)
+
+    def _consume(self, start: int, end: int, payload: bytes) -> bool:
+        """Compare a payload with the chunks that overlap it. Frees the overlap and returns True if they are equal."""
+        chunks = self._chunks
+        first = last = bisect_right(chunks, start, key=_END_OF_CHUNK)
+        rest = []
+        freed = 0
+        while last < len(chunks) and chunks[last][0] < end:
+            low, high, data = chunks[last]
+            last += 1
+            freed += high - low + ITEM_COST
+            if high > end:
+                rest.append((end, high, data[end - low :]))
+                data = data[: end - low]
+            if low < start:
+                rest.insert(0, (low, start, data[: start - low]))
+                data, low = data[start - low :], start
+            if not payload.startswith(data, low - start):
+                return False
+        chunks[first:last] = rest
+        for low, high, _ in rest:
+            freed -= high - low + ITEM_COST
+        self.size -= freed
+        return True

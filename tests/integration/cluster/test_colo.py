@@ -1,0 +1,81 @@
+"""A guest in COLO mode in a cluster of real agents."""
+
+from __future__ import annotations
+
+import os
+import signal
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from checkpointd.cluster.commands.client import ClusterClient
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.summary import GuestState
+from checkpointd.daemon import history
+from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from tests.support.processes import until
+
+OPTIONS = ("--mode", "colo", "--interval", "500ms")  # a long interval, so that a busy machine causes no fallback
+
+
+def replica_on(host: ClusterHost) -> dict[str, Any]:
+    (replica,) = host.rig.status("secondary").get("domains") or [{}]
+    return dict(replica)
+
+
+def await_colo(cluster: ClusterClient, owner: str) -> str:
+    """Wait until the guest is protected on `owner` with COLO in effect. Return its standby."""
+    standby = ""
+
+    def in_effect() -> bool:
+        nonlocal standby
+        (guest,) = cluster.survey(members=True).summary.guests
+        standby, colo = guest.standby or "", guest.primary.colo if guest.primary else None
+        return (guest.state, guest.host) == (GuestState.PROTECTED, owner) and colo is not None and colo.mode == "colo"
+
+    until(in_effect, f"COLO mode on {owner}", COMMAND_LIMIT)
+    return standby
+
+
+def freeze_after_vouch(owner: ClusterHost, standby: ClusterHost, client: KvClient) -> int:
+    """Stop the primary while only the secondary VM has the last increment of the counter. Return the counter."""
+    (primary,) = owner.rig.entries("primary")
+    while True:
+        value = int(client.incr("counter").value)
+        os.kill(primary.pid, signal.SIGSTOP)
+        if replica_on(standby).get("copy_to_promote") == "secondary-vm":
+            return value
+        os.kill(primary.pid, signal.SIGCONT)
+
+
+@pytest.mark.slow
+def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode() -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), members=1) as rig:
+        alpha, beta, gamma = rig.hosts.values()
+        info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
+        alpha.run("protect", "web", "--standby", "beta", *OPTIONS)
+        state_dir = beta.rig.directory / "state"
+        with (
+            ClusterClient(Membership.require(state_dir)) as cluster,
+            closing(UdpTransport(str(info.config["address"]))) as transport,
+        ):
+            client = KvClient(transport, "client", timeout=COMMAND_LIMIT)
+            assert await_colo(cluster, "alpha") == "beta"
+            assert beta.hypervisor.guests() == {}, "the secondary VM is not the guest"
+
+            value = freeze_after_vouch(alpha, beta, client)
+            alpha.power_off()
+            assert await_colo(cluster, "beta") == "gamma"
+            assert replica_on(beta)["promoted_copy"] == "secondary-vm"
+            assert int(client.incr("counter").value) == value + 1
+
+            gamma.run("switchover", "web")
+            assert await_colo(cluster, "gamma") == "beta"
+            assert int(client.incr("counter").value) == value + 2
+
+        modes = [(each.state, each.code) for each in history.read(state_dir) if each.state in history.COLO_STATES]
+        assert (modes[0], modes[-1][0]) == (("colo", None), "remus")

@@ -1,0 +1,143 @@
+"""The engine in COLO mode, with a real embedded guest and secondary: the paths that only its driver connects."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
+from checkpointd.primary.colo import policy
+from checkpointd.primary.colo.waiting_frames import WaitingFrames
+from checkpointd.primary.machine.scheduler import ColoInterval
+from checkpointd.util.errors import HypervisorError
+from checkpointd.wire import versions
+from checkpointd.wire.frames import Vouch
+from checkpointd.wire.mirror_client import MirrorLink
+from tests.support.processes import until
+from tests.support.rigs.pair import MS, Engine, Pair, pair_in
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from checkpointd.daemon.status import ColoStatus
+
+HOUR = 3_600_000 * MS
+PATIENT: dict[str, Any] = {"peer_timeout": HOUR}  # a busy test machine must not end COLO
+
+
+@pytest.fixture
+def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    """In COLO mode only triggers cause checkpoints, and slowness causes no fallback."""
+
+    def stretch(interval: ColoInterval, _: float) -> None:
+        interval.ns = HOUR if interval.transfer_ns else interval.min_ns
+
+    monkeypatch.setattr(ColoInterval, "_move", stretch)
+    monkeypatch.setattr(policy, "WINDOW_INTERVALS", 10**6)
+    with pair_in(tmp_path) as pair:
+        yield pair
+
+
+def colo(engine: Engine) -> ColoStatus:
+    status = engine.service.status().colo
+    assert status is not None
+    return status
+
+
+def start(pair: Pair) -> tuple[Any, Engine]:
+    guest = pair.guest()
+    return guest.client("a"), pair.engine(guest, pair.secondary(**PATIENT), mode="colo", interval=200 * MS, **PATIENT)
+
+
+def await_colo(engine: Engine) -> None:
+    until(lambda: engine.machine.scheduler.next_start - engine.machine._now > HOUR // 2, "the long interval")
+    until(lambda: engine.machine.in_flight == 0, "the last ack")
+
+
+def await_reason(engine: Engine, code: str) -> None:
+    until(lambda: (reason := colo(engine).reason) is not None and reason.code == code, code)
+
+
+def test_vouched_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> None:
+    client, engine = start(pair)
+    await_colo(engine)
+    with engine.no_epochs():
+        for number in range(20):
+            client.set("key", str(number))
+    until(lambda: colo(engine).released_by_comparison >= 20, "the count")
+    assert re.search(r"^checkpointd_colo_active{.*} 1.0$", engine.metrics.text(), re.MULTILINE)
+    until(lambda: client.random() and engine.service.status().early_epochs["diverged"], "a divergence")
+    until(lambda: colo(engine).divergences, "its count")
+
+
+@pytest.mark.parametrize("timed_by", ["mirror", "counters"])
+def test_output_without_vouch_gets_a_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch, timed_by: str) -> None:
+    monkeypatch.setattr(MirrorLink, "queue", lambda *_: None)
+    if timed_by == "mirror":
+        monkeypatch.setattr("checkpointd.primary.stats.OutputDelay.waited", lambda *_: 0)
+    else:  # as if the output buffer had dropped the record
+        monkeypatch.setattr(WaitingFrames, "buffered", lambda *_: None)
+    client, engine = start(pair)
+    await_colo(engine)
+    client.set("key", "value")
+    assert engine.service.status().early_epochs["output-late"] >= 1
+
+
+def test_vouch_for_another_output_epoch_releases_nothing_and_falls_back(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unpack, released = Vouch.unpack, []
+    monkeypatch.setattr(Vouch, "unpack", lambda *frame: Vouch((it := unpack(*frame)).base, it.output_epoch + 1, 1))
+    monkeypatch.setattr(EmbeddedOutput, "release_frames", lambda *arguments: released.append(arguments))
+    client, engine = start(pair)
+    await_colo(engine)
+    until(lambda: client.set("key", "value") and colo(engine).fallbacks, "the fallback")
+    await_reason(engine, "colo-mirror-failed")
+    assert not released
+    engine.acked_beyond(2)
+
+
+def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(pair: Pair) -> None:
+    guest = pair.guest("kv:200@200", memory=16 << 20)
+    options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 1 << 20}
+    engine = pair.engine(guest, pair.secondary(**PATIENT), **options, **PATIENT)
+    until(lambda: engine.service.status().early_epochs["memory-full"], "the trigger")
+
+
+def test_bug_in_mirror_thread_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MirrorLink, "flush", lambda *_: 1 // 0)
+    _, engine = start(pair)
+    await_reason(engine, "colo-mirror-failed")
+    engine.acked_beyond(2)
+
+
+def test_mirror_that_cannot_be_opened_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: object) -> None:
+        raise HypervisorError("No descriptor is left.")
+
+    monkeypatch.setattr(EmbeddedOutput, "open_mirror", fail)
+    _, engine = start(pair)
+    await_reason(engine, "colo-mirror-failed")
+    engine.acked_beyond(2)
+
+
+def test_secondary_of_previous_protocol_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "SUPPORTED", versions.VersionRange(16, 16))
+    client, engine = start(pair)
+    await_reason(engine, "colo-old-protocol")
+    client.set("key", "value")
+    engine.acked_beyond(2)
+
+
+def test_switchover_leaves_colo_and_moves_the_guest(pair: Pair) -> None:
+    client, engine = start(pair)
+    await_colo(engine)
+    client.set("key", "value")
+    engine.service.switchover()
+    engine.thread.join()
+    assert engine.thread.ending is not None
+    assert engine.thread.ending.switched_over
+    assert colo(engine).mode == "remus"

@@ -1,0 +1,41 @@
+"""Runs pytest in a host's dom0."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from tests.support.lab.image import VENV
+from tests.support.lab.machine import Machine
+from tests.support.lab.paths import ROOT
+
+CHECKOUT = "/root/checkout"  # without the product's sources, so that the tests use what pip has installed
+LIMIT = 5400  # s for one file; the slowest, test_xl_restorer, takes 35 minutes on two idle cores
+RESULT = "/root/result.xml"
+
+
+def run_inside(host: Machine, record: Callable[[str, object], None], *argv: str, setting: str = "") -> None:
+    """Run pytest in dom0 with these arguments, and with `setting` in its environment. Record the largest value of each
+    property that its tests record.
+    """
+    host.put(CHECKOUT, ROOT / "pyproject.toml", ROOT / "tests")
+    command = shlex.join(["timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *argv])
+    # Debian's older pytest raises warnings itself, so they are not errors. Its stack dump of a slow test can crash the
+    # interpreter, because it reads running frames.
+    result = host.ssh(
+        f"cd {CHECKOUT} && {setting} {command} -q -p no:cacheprovider -W default"
+        f" -o faulthandler_timeout={LIMIT} --junit-xml={RESULT}",
+        timeout=LIMIT + 60,
+        check=False,
+    )
+    if result.code:
+        pytest.fail(f"in dom0: {command}: exit code {result.code}\n{result.out}{result.err}", pytrace=False)
+    most: dict[str, float] = {}
+    for element in ET.fromstring(host.ssh(f"cat {RESULT}").out).iter("property"):
+        name, value = element.attrib["name"], float(element.attrib["value"])
+        most[name] = max(value, most.get(name, value))
+    for name, value in most.items():
+        record(name, round(value, 2))

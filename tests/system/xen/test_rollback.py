@@ -1,0 +1,54 @@
+"""Runs inside/test_rollback.py in dom0 of host a, with either xenstored."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.support.lab import machine
+from tests.support.lab.inside import run_inside
+from tests.support.lab.machine import Machine
+from tests.support.lab.paths import SUITES
+
+Record = Callable[[str, object], None]
+
+TESTS = "tests/system/xen/inside/test_rollback.py"
+MAIN = "test_rollbacks_restore_memory_and_devices"
+FEW, FULL = 7, 100  # rollbacks; the first seven include every situation
+LOG = ("--log-level=INFO", "--log-file=/root/rollback.log", "--log-file-format=%(asctime)s %(message)s")  # progress
+
+
+@pytest.fixture
+def host_with_c_xenstored(hosts: dict[str, Machine]) -> Iterator[Machine]:
+    """Debian's default is oxenstored, and only a reboot replaces it. The next test restores the host."""
+    host = hosts["a"]
+    suite = SUITES[machine.suite_of(host)]
+    try:
+        host.ssh(f"echo XENSTORED=/usr/lib/xen-{suite.xen}/bin/xenstored >>/etc/default/xen")
+        host.power_off()
+        machine.boot(host.place, {host.name: suite}, lambda _: None)
+        host.ssh("pgrep -x xenstored")
+        yield host
+    finally:
+        host.pull_plug()
+
+
+@pytest.fixture
+def setting(pytestconfig: pytest.Config, rounds: Callable[[int], int]) -> str:
+    return f"ROLLBACKS={max(FEW, rounds(FULL))} SEED={pytestconfig.getoption('--seed')}"
+
+
+@pytest.mark.short
+def test_rollbacks_with_oxenstored(hosts: dict[str, Machine], record_property: Record, setting: str) -> None:
+    hosts["a"].ssh("pgrep -x oxenstored")
+    run_inside(hosts["a"], record_property, TESTS, *LOG, "-k", MAIN, setting=setting)
+
+
+@pytest.mark.loses_host
+def test_rollbacks_with_c_xenstored(host_with_c_xenstored: Machine, record_property: Record, setting: str) -> None:
+    run_inside(host_with_c_xenstored, record_property, TESTS, *LOG, "-k", f"{MAIN} or released", setting=setting)
+
+
+def test_omitted_steps_release_and_timing(hosts: dict[str, Machine], record_property: Record) -> None:
+    run_inside(hosts["a"], record_property, TESTS, *LOG, "-k", f"not {MAIN}")

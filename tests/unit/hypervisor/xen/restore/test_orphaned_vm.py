@@ -1,0 +1,110 @@
+"""What a secondary does with the secondary VM of a dead one. tests/system/xen/test_colo.py has the real devices."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING
+from unittest import mock
+
+import pytest
+
+from checkpointd.block import overlay_devices
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
+from checkpointd.hypervisor.base import EndReason, NoCompleteCheckpointError
+from checkpointd.hypervisor.xen.colo.promotion import VmHost
+from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
+from checkpointd.util.errors import HypervisorError, VolumeError
+from checkpointd.util.proc import boot_id
+from tests.support.fakes.xl_guest import UUID, failover_log_in, warm_up
+
+if TYPE_CHECKING:
+    from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+    from tests.support.fakes.xl import FakeDomains
+    from tests.support.fakes.xl_guest import Guest
+
+DOMID = 77
+NAME = "guest--secondary-vm"
+
+
+@pytest.fixture
+def host(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> VmHost:
+    """A host with a running secondary VM. Its conversion only renames the domain."""
+    monkeypatch.setattr(VmHost, "convert", lambda _self, uuid, _domid: xen.put(uuid, name="guest"))
+    made = VmHost(xen, xen.folder / "incoming", failover_log_in(xen.folder))
+    xen.put(UUID, domid=DOMID, name=NAME, pauses=0)
+    made.incoming_files.write(UUID, None, DOMID)
+    return made
+
+
+def begin(failover_log: FailoverLog, phase: FailoverPhase, domid: int | None) -> FailoverRecord:
+    record = FailoverRecord(UUID, "guest", "192.0.2.1", 2, 7, phase, boot_id(), domid=domid)
+    failover_log.begin(record)
+    return record
+
+
+def test_running_vm_is_destroyed_at_the_start(xen: FakeDomains, host: VmHost) -> None:
+    host.destroy_orphans({UUID})
+    assert xen.get(UUID) is None
+
+
+@pytest.mark.usefixtures("host")
+def test_running_vm_is_replaced_by_the_warm_domain(xen: FakeDomains, restorer: XlRestorer, guest: Guest) -> None:
+    warm_up(restorer, guest)
+    assert xen.the(UUID)["name"] == "guest--incoming"
+
+
+@pytest.mark.parametrize("pauses", [1, 0])
+def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: VmHost, restorer: XlRestorer, pauses: int) -> None:
+    xen.put(UUID, pauses=pauses)
+    record = begin(host.failover_log, FailoverPhase.SEALED, DOMID)
+    host.destroy_orphans({UUID})
+    assert restorer.resume(record) == DOMID
+    assert xen.the(UUID) == {"domid": DOMID, "name": "guest", "pauses": 0}
+
+
+@pytest.mark.parametrize("pauses", [1, 0])
+def test_vm_that_is_not_sealed_is_never_taken_for_the_guest(
+    xen: FakeDomains, host: VmHost, restorer: XlRestorer, pauses: int
+) -> None:
+    xen.put(UUID, pauses=pauses)
+    with pytest.raises(NoCompleteCheckpointError):
+        restorer.resume(begin(host.failover_log, FailoverPhase.FEEDING, None))
+    assert xen.get(UUID) is None
+
+
+def test_promoted_guest_is_kept_beside_leftover_overlay_devices(
+    xen: FakeDomains, host: VmHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(overlay_devices, "guests", lambda: {UUID})
+    xen.put(UUID, name="guest", pauses=1)
+    begin(host.failover_log, FailoverPhase.FINISHED, DOMID)
+    host.destroy_orphans(set())
+    assert xen.get(UUID) is not None
+
+
+@pytest.mark.parametrize("ended", [None, EndReason.CRASH])
+def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
+    xen: FakeDomains, host: VmHost, restorer: XlRestorer, ended: EndReason | None
+) -> None:
+    info = mock.Mock(uuid=UUID)
+    vm = XenSecondaryVm(host, info, b"", None, (), lambda: None)
+    vm._domid, vm._domain, vm._reservation.made = DOMID, mock.Mock(ended=lambda: ended), True
+    xen.put(UUID, pauses=1)
+    begin(host.failover_log, FailoverPhase.FEEDING, None)
+    with mock.patch.object(VmHost, "convert", side_effect=VolumeError("in use")), pytest.raises(VolumeError):
+        vm.promote(info, paused=False)
+    vm.close()
+    if ended:
+        assert xen.get(UUID) is None
+    else:
+        record = host.failover_log.load(UUID)
+        assert record is not None
+        assert restorer.resume(record) == DOMID
+        assert xen.the(UUID) == {"domid": DOMID, "name": "guest", "pauses": 0}
+
+
+def test_vm_whose_state_cannot_be_queried_has_not_ended(host: VmHost) -> None:
+    with closing(XenSecondaryVm(host, mock.Mock(uuid=UUID), b"", None, (), lambda: None)) as vm:
+        vm._domain = mock.Mock(ended=mock.Mock(side_effect=HypervisorError("Cannot allocate memory")))
+        assert vm.ended() is None
