@@ -55,6 +55,11 @@ class Follower:
         with self._changed:
             return "\n".join(line.text for line in self.lines)
 
+    def clear(self) -> None:
+        """Discard the lines that have arrived so far."""
+        with self._changed:
+            self.lines.clear()
+
     def wait(self, found: Callable[[list[Line]], bool], limit: float, what: str) -> None:
         """Wait until `found` is true for the lines. Raises LabError with the last lines after `limit` s."""
         with self._changed:

@@ -96,6 +96,9 @@ def fail_over(rig: Rig, wire: Wire, client: Client, meanwhile: Callable[[], obje
     meanwhile()
     first = wire.wait(lambda frame: frame.host == rig.b.name and frame.source == MAC, FAILOVER_LIMIT, "the guest")
     reply = client.wait(PROMPT, after=first.at)[0]
+    # The log begins with VMs that were discarded, and those get I/O errors when their overlay is removed. Corruption in
+    # the promoted guest is still detected, because each later report repeats it.
+    there.clear()
     wait_disk_io(there, time.monotonic(), FAILOVER_LIMIT)
     assert not rig.state(rig.b, VM)
     return reply.at - pulled
