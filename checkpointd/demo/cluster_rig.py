@@ -6,22 +6,18 @@ A host is the set of processes that use one state directory and one run director
 from __future__ import annotations
 
 import json
-import os
-import signal
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.daemon.paths import RUN_VARIABLE
 from checkpointd.demo.etcd import EtcdCluster
 from checkpointd.demo.ports import HOST, free_port
 from checkpointd.demo.rig import PATIENCE, Rig, RigError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util.closing import Closing
-from checkpointd.util.proc import with_environment
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
@@ -31,7 +27,6 @@ if TYPE_CHECKING:
     from checkpointd.util.domain_info import DomainInfo
 
 COMMAND_LIMIT = 3 * PATIENCE  # s; a command may wait for several processes to start, one after the other
-POLL = 0.02  # s
 
 
 class ClusterHost(Closing):
@@ -54,14 +49,6 @@ class ClusterHost(Closing):
 
     def power_off(self) -> None:
         """Kill all of the host's processes at one instant, and delete what was only in its memory."""
-        mark = f"{RUN_VARIABLE}={self.rig.run_dir}"  # all of them inherit it
-        stopped: set[int] = set()
-        while running := set(with_environment(mark)) - stopped:  # a process that saw another one die would still react
-            _signal(running, signal.SIGSTOP)
-            stopped |= running
-        _signal(stopped, signal.SIGKILL)
-        while with_environment(mark):
-            time.sleep(POLL)
         self.rig.close()
         toolstack.erase_volatile(self.rig.run_dir)
 
@@ -116,12 +103,6 @@ class ClusterHost(Closing):
 
     def close(self) -> None:
         self.power_off()
-
-
-def _signal(pids: set[int], number: signal.Signals) -> None:
-    for pid in pids:
-        with suppress(ProcessLookupError):
-            os.kill(pid, number)
 
 
 class ClusterRig(Closing):

@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Any, Self
 
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.paths import RUN_VARIABLE
 from checkpointd.demo.ports import free_port
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.util.proc import HostIdentity, kill
+from checkpointd.util.proc import HostIdentity, kill, with_environment
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 # s; a slow machine that starts several interpreters at once needs tens of seconds
 PATIENCE = 60.0
+POLL = 0.02  # s between two checks of a condition that has no event
 LOG_TAIL = 4000  # characters of a log shown with an error
 
 
@@ -145,7 +147,7 @@ class Rig(Closing):
             **os.environ,
             "CHECKPOINTD_CONFIG": os.devnull,  # this host's file may name a real secondary and a real fence
             "CHECKPOINTD_STATE_DIR": str(directory / "state"),
-            "CHECKPOINTD_RUN_DIR": str(directory / "run"),
+            RUN_VARIABLE: str(directory / "run"),
             "PYTHONUNBUFFERED": "1",
             # a machine that is busy for seconds must not cost a guest its replica
             "CHECKPOINTD_MAX_OUTPUT_DELAY": "0s",
@@ -188,7 +190,7 @@ class Rig(Closing):
         """Wait for the one line that a host prints when its guest runs."""
         deadline = time.monotonic() + timeout
         while b" runs: " not in guest.log.read_bytes():
-            if guest.ended(0.02) or time.monotonic() > deadline:
+            if guest.ended(POLL) or time.monotonic() > deadline:
                 raise RigError(
                     f"{guest.name} did not start. Fix the cause in its log below, then retry.\n{guest.tail()}"
                 )
@@ -240,14 +242,29 @@ class Rig(Closing):
         return "\n".join(daemon.tail() for daemon in self.daemons)
 
     def close(self) -> None:
+        """Kill the daemons and all their descendants at one instant, and wait until they have exited. Nothing writes to
+        the directory afterwards.
+        """
+        mark = f"{RUN_VARIABLE}={self.run_dir}"  # all of them inherit it
+        stopped: set[int] = set()
+        while running := set(with_environment(mark)) - stopped:  # otherwise one could react to the death of another
+            _signal(running, signal.SIGSTOP)
+            stopped |= running
+        while running := set(with_environment(mark)):
+            _signal(running, signal.SIGKILL)
+            time.sleep(POLL)
+        self.kill_daemons()
+
+    def kill_daemons(self) -> None:
+        """Kill the processes that the rig has started, and the hosts of promoted guests, but no helper processes."""
         for daemon in reversed(self.daemons):
             daemon.close()
-        self._end_activated()
-
-    def _end_activated(self) -> None:
-        """Kill the hosts of guests that a secondary has started, because they outlive the secondary. Each is known by
-        more than its pid, which may be another process's by now.
-        """
         for document in (self.directory / "run" / "embedded").glob("*/*/domain.json"):
             with suppress(OSError, ValueError, KeyError, TypeError):
                 kill(HostIdentity(**json.loads(document.read_text())["host"]))
+
+
+def _signal(pids: set[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)

@@ -184,7 +184,7 @@ class ColoInstallation(Installation):
 
     def close(self) -> list[str]:
         self.clients.close()
-        self.rig.close()
+        self.rig.kill_daemons()
         with suppress(WaitTimeoutError):
             until(lambda: not self._server.children(), "the exit of all processes", GRACE)
         strays = self._server.children()

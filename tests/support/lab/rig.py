@@ -39,7 +39,7 @@ RELAXED_TIMEOUTS = {
     "heartbeat": "500ms",  # twenty per second would use a tenth of an emulated processor on each host
 }
 COLO_INTERVAL = 10  # s that a frame may wait; the maximum, because a rollback takes seconds under emulation
-# Options of a primary in COLO mode that takes no periodic checkpoints during a test.
+# Options of a primary in COLO mode with as few periodic checkpoints as the host's speed allows.
 COLO = (
     *("--mode", "colo", "--max-interval", "10m", "--ack-timeout", "10m", "--stall-timeout", "20m"),
     *("--heartbeat", "1s", "--delta-cache", "8MiB"),  # less work for dom0, whose processor also runs the guest

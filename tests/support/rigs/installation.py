@@ -194,7 +194,7 @@ class Installation:
     def close(self) -> list[str]:
         """Stop everything. Return the command lines of the processes that were still running after GRACE."""
         self.clients.close()
-        self.rig.close()
+        self.rig.kill_daemons()
         mark = f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}"
         with suppress(WaitTimeoutError):
             until(lambda: not with_environment(mark), "the exit of all processes", GRACE)
