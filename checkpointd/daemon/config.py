@@ -312,6 +312,11 @@ class PrimaryOptions(CommonOptions):
         f"address and port of /metrics, /livez and /readyz; auto: {PRIMARY_METRICS_BASE} + domain ID",
     )
 
+    @property
+    def effective_max_interval(self) -> int:
+        """--max-interval in ns, or its default for the mode."""
+        return self.max_interval or DEFAULT_MAX_INTERVAL[self.mode or "remus"]
+
     def _colo_contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
         if self.interval is None:
             yield ("mode", "interval"), "--mode colo requires a fixed --interval, which limits how long output waits"
@@ -349,7 +354,7 @@ class PrimaryOptions(CommonOptions):
             yield ("on_demand", "interval"), "--on-demand requires a fixed --interval, not auto"
         if self.mode == "colo":
             yield from self._colo_contradictions()
-        longest = self.max_interval or DEFAULT_MAX_INTERVAL[self.mode or "remus"]
+        longest = self.effective_max_interval
         if self.mode != "colo" and longest > DEFAULT_MAX_INTERVAL["colo"]:
             yield ("max_interval", "mode"), "more than 10s requires --mode colo"
         if (self.on_demand or self.mode == "colo") and self.interval is not None and longest < self.interval:

@@ -19,7 +19,7 @@ from uuid import UUID
 import checkpointd
 from checkpointd import native
 from checkpointd.daemon import control, registry
-from checkpointd.daemon.config import DEFAULT_MAX_INTERVAL, PrimaryOptions
+from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
@@ -98,7 +98,7 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
             has_peer_fence=fences,
             peer_fence_problem=_check_peer_fence(options) if fences else None,
             # --interval auto has no fixed value: assume a long one.
-            interval=options.interval or options.max_interval or DEFAULT_MAX_INTERVAL[options.mode or "remus"],
+            interval=options.interval or options.effective_max_interval,
             colo=options.mode == "colo",
         ),
         hypervisor=kind,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.config import DEFAULT_MAX_INTERVAL, ROUND_TRIPS_LOST
+from checkpointd.daemon.config import ROUND_TRIPS_LOST
 from checkpointd.primary.machine.scheduler import LONGEST_NS, AddedLatency, Colo, Fixed, MaxOverhead, OnDemand
 
 if TYPE_CHECKING:
@@ -82,9 +82,7 @@ def interval_policy(options: PrimaryOptions) -> IntervalPolicy:
     if options.mode != "colo":
         longest = min(LONGEST_NS, longest)
     if options.interval is not None:
-        most = max(
-            options.interval, min(options.max_interval or DEFAULT_MAX_INTERVAL[options.mode or "remus"], longest)
-        )
+        most = max(options.interval, min(options.effective_max_interval, longest))
         if options.mode == "colo":
             return Colo(options.interval, most)
         if options.on_demand:
