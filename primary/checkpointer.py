@@ -122,7 +122,7 @@ class Checkpointer:
         if closed is not None:
             self._stats.closed(closed)
         pages = outcome.pages + outcome.zeros + outcome.gone
-        return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.downtime_ns, writes=writes)
+        return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.pause_ns, writes=writes)
 
     def resume(self) -> None:
         """Resume the guest if a checkpoint has left it suspended. Raises HypervisorError."""
@@ -267,9 +267,7 @@ class Checkpointer:
             )
         self._metrics.failed()
         waiting = outcome.suspend_pending_ns > 0 and self._output_waiting()
-        return e.StageFailed(
-            str(outcome.problem), outcome.downtime_ns, outcome.suspend_pending_ns, output_closed, waiting
-        )
+        return e.StageFailed(str(outcome.problem), outcome.pause_ns, outcome.suspend_pending_ns, output_closed, waiting)
 
     def _output_waiting(self) -> bool:
         try:

@@ -32,7 +32,7 @@ def run(target: Target, size: Size, host: HostInfo) -> Iterator[Measurement]:
     counts, rounds = SIZES[size]
     evictor = Evictor(host.eviction)
     with measured(target) as subject, subject.attached() as domain, GuestEngine(domain, max(counts) + OWN) as guest:
-        stops = interleave({"ours": lambda: _stopped(guest), "floor": guest.calls.suspend_and_resume}, rounds)
+        stops = interleave({"ours": lambda: _pause(guest), "floor": guest.calls.suspend_and_resume}, rounds)
         yield compare(
             "checkpoint of the guest's writes, from the suspend request to the resume",
             "ms",
@@ -56,9 +56,8 @@ def run(target: Target, size: Size, host: HostInfo) -> Iterator[Measurement]:
             )
 
 
-def _stopped(guest: GuestEngine) -> int:
-    outcome = guest.pause()
-    return outcome.suspend_ns + outcome.pause_ns
+def _pause(guest: GuestEngine) -> int:
+    return guest.pause().pause_ns
 
 
 def _pages(guest: GuestEngine, copies: PlainCopies, evictor: Evictor, count: int, rounds: int) -> Iterator[Measurement]:
@@ -74,7 +73,7 @@ def _pages(guest: GuestEngine, copies: PlainCopies, evictor: Evictor, count: int
         staged = outcome.pages + outcome.zeros
         all_staged.append(staged)
         copying.append(outcome.stage_ns / staged)
-        return outcome.pause_ns / staged
+        return outcome.stopped_ns / staged
 
     def baseline() -> float:
         evictor.evict()

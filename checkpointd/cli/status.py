@@ -63,7 +63,7 @@ For a pair, show the daemons and guests on this host. Problems and unsafe option
   PEER     the other host
   AGE      age of the last acknowledged epoch: the work that a failover to that checkpoint would lose
   EVERY    checkpoint interval; on a primary in COLO mode, the current maximum
-  P50 P99  time that the guest is suspended for a checkpoint: median and 99th percentile
+  P50 P99  pause of a checkpoint, from the suspend request to the resume: median and 99th percentile
   WAITING  how long network output has been waiting for release
 
 --watch also shows:

@@ -237,7 +237,7 @@ void ck_pause(const struct ck_capture_request *q, struct ck_capture_result *out)
     }
     mark = ck_now_ns();
     out->resume_ns = mark - resuming;
-    out->pause_ns = mark - stopped;
+    out->stopped_ns = mark - stopped;
 
     /* The guest is running again, so this adds no downtime. An extent that cannot be unmapped is retried later. */
     ck_mappings_drop_stale(q->mappings);

@@ -62,8 +62,8 @@ struct ck_capture_result {
     int resume_status;
     enum ck_step step;
 
-    /* CLOCK_MONOTONIC nanoseconds; pause_ns: from the return of suspend() to that of resume(). */
-    int64_t suspend_ns, harvest_ns, stage_ns, context_ns, audit_ns, devices_ns, output_ns, resume_ns, pause_ns;
+    /* CLOCK_MONOTONIC nanoseconds; stopped_ns: from the return of suspend() to that of resume(). */
+    int64_t suspend_ns, harvest_ns, stage_ns, context_ns, audit_ns, devices_ns, output_ns, resume_ns, stopped_ns;
 
     uint64_t pages, zeros, gone; /* staged: with data, all zero, unpopulated */
     uint64_t known;     /* skipped because the secondary has them; their bits are in `carried` */

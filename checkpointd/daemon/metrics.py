@@ -244,13 +244,13 @@ class PrimaryMetrics(GuestMetrics):
         self._phases = each(
             Summary(
                 "checkpointd_epoch_phase_seconds",
-                "Duration of each phase of a pause.",
+                "Duration of each phase of a pause. The domain is stopped in all phases except suspend.",
                 ["phase"],
                 registry=self.registry,
             ),
             PHASES,
         )
-        self._pause = self._seconds("epoch_pause", "Time that the guest is suspended for a checkpoint.")
+        self._pause = self._seconds("epoch_pause", "Time from a checkpoint's suspend request to the resume.")
         self._send_time = self._seconds("epoch_send", "Time to send an epoch.")
         self._ack = self._seconds("epoch_ack", "Time from staging an epoch to its acknowledgement.")
         self._heartbeat_rtt = self._seconds("heartbeat_rtt", "Round-trip time of a heartbeat.")

@@ -103,7 +103,7 @@ class PrimaryStatus(GuestStatus):
     epoch: int = 0  # the epoch in progress, which the next checkpoint ends
     in_flight: int = 0  # parts of epochs that are not acknowledged yet
     early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger
-    pause_p50_ns: int | None = None  # median time that the guest is suspended for a checkpoint
+    pause_p50_ns: int | None = None  # median time from a checkpoint's suspend request to the resume
     pause_p99_ns: int | None = None  # 99th percentile of that time
     dirty_pages: int | None = None  # pages changed in the last epoch
     copied_pages: int = 0  # progress of the full sync of memory

@@ -70,7 +70,7 @@ class CaptureResult:
     devices_ns: int  # waiting for the state of the device model
     output_ns: int
     resume_ns: int
-    pause_ns: int  # from suspended to running; 0 for a pre-copy iteration
+    stopped_ns: int  # from suspended to running, so all phases after the first; 0 for a pre-copy iteration
     pages: int  # pages staged with data
     zeros: int  # pages staged as all zero
     gone: int  # pfns staged as unpopulated
@@ -121,11 +121,11 @@ class CaptureResult:
         )
 
     @property
-    def downtime_ns(self) -> int:
-        """The upper bound of the guest's downtime. It includes the time to suspend, because the guest may freeze its
-        tasks as soon as it receives the request.
+    def pause_ns(self) -> int:
+        """The time from the suspend request to the resume. A Linux guest freezes its tasks when it receives the
+        request, and needs longer to suspend than the checkpoint takes. A suspend that has failed is not counted.
         """
-        return self.pause_ns + (0 if self.step == "suspend" else self.suspend_ns)
+        return self.stopped_ns + (0 if self.step == "suspend" else self.suspend_ns)
 
     @property
     def suspend_pending_ns(self) -> int:

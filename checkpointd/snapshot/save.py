@@ -34,7 +34,7 @@ RESENT_DIVISOR = 16  # an image is estimated to exceed the guest's memory by 1/1
 @dataclass(frozen=True, slots=True)
 class SaveResult:
     nbytes: int
-    pause_ns: int  # how long the guest was suspended for the final copy
+    pause_ns: int  # from the suspend request for the final copy to its end
 
 
 def save(

@@ -51,4 +51,4 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
 
 
 def _pause(domain: NullDomain) -> float:
-    return domain.pause().pause_ns
+    return domain.pause().stopped_ns

@@ -58,7 +58,7 @@ def _measurement(
         evictor.evict()
         outcome = domain.pause()
         staged.append(outcome.stage_ns)
-        return outcome.pause_ns
+        return outcome.stopped_ns
 
     def baseline() -> float:
         evictor.evict()

@@ -169,7 +169,8 @@ def test_result_reports_duration_of_each_step(guest: Guest) -> None:
     )
     assert min(outcome.suspend_ns, *stopped) >= 0
     assert outcome.stage_ns > 0
-    assert sum(stopped) <= outcome.pause_ns
+    assert sum(stopped) <= outcome.stopped_ns
+    assert outcome.pause_ns == outcome.suspend_ns + outcome.stopped_ns > outcome.stopped_ns
     assert outcome.closed == (1,)
     assert (outcome.problem, outcome.step) == (None, "")
 
@@ -249,6 +250,7 @@ def test_suspend_timeout_still_resumes_guest(guest: Guest) -> None:
     assert (outcome.status, outcome.step) == (-errno.ETIMEDOUT, "suspend")
     assert "did not acknowledge the suspend request" in str(outcome.problem)
     assert outcome.suspend_pending_ns == 0
+    assert outcome.pause_ns == outcome.stopped_ns, "the guest was running during the wait"
     assert guest.journal() == "SR"
     assert guest.lib.fake_is_dirty(guest.handle, 1), "the log must not have been harvested"
 

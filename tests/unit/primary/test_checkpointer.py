@@ -54,7 +54,7 @@ def staged_with(
     def take(*_: object, **__: object) -> Mock:
         closed = (disks.write_log.close_epoch(), *output_closed)
         return Mock(
-            resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, downtime_ns=0, suspend_pending_ns=0
+            resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, pause_ns=0, suspend_pending_ns=0
         )
 
     calls.take = take
@@ -81,7 +81,7 @@ def test_checkpoint_with_write_log_overflow_is_undone(disks: FakeDisks) -> None:
         disks.write_log.close_epoch()  # otherwise the next write replaces this one
     assert disks.write_log.lost
     calls = Mock()
-    calls.take.return_value = Mock(resume_status=0, status=0, closed=(disks.write_log.close_epoch(), 7), downtime_ns=0)
+    calls.take.return_value = Mock(resume_status=0, status=0, closed=(disks.write_log.close_epoch(), 7), pause_ns=0)
     checkpointer = Checkpointer(
         Mock(output=calls.output), calls, DiskCapture(disks, 1, Mock(), Mock()), Mock(), Mock(), Mock()
     )
