@@ -197,7 +197,7 @@ int xen_domain_next(struct xen_libs *libs, uint32_t first, struct xen_dominfo *i
     int n;
 
     memset(&answer, 0, sizeof answer);
-    n = libs->xc_domain_getinfolist(libs->ctrl, first, 1, &answer);
+    n = libs->xc_domain_getinfolist(libs->ctrl, first, 1, &answer.info);
     if (n < 0)
         return outcome(n);
     if (n == 0)

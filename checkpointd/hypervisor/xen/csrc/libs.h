@@ -1,9 +1,8 @@
 /*
  * Xen's libraries, loaded at run time, so that this module can be built and tested without Xen's headers.
  *
- * These declarations are those on which the headers of Xen 4.17 and 4.20 agree. libxenctrl and libxenguest have no
- * stable ABI, so they are opened by the name of the running release. versions.py lists the releases whose declarations
- * were compared. The other libraries have a stable ABI.
+ * deploy/xen/abi_check.c compares these declarations with Xen's headers. libxenctrl and libxenguest have no stable ABI,
+ * so they are opened by the name of the running release. The other libraries have a stable ABI.
  */
 #ifndef CHECKPOINTD_XEN_LIBS_H
 #define CHECKPOINTD_XEN_LIBS_H
@@ -100,12 +99,13 @@ struct xen_devices;
 struct xen_store;
 struct xen_cpu_policy;
 struct xen_logger;
+struct xen_vcpu_context;
 
 /* F(library, result, name, arguments): each function that is called. */
 #define XEN_FUNCTIONS(F) \
     F(CTRL, struct xen_ctrl *, xc_interface_open, (struct xen_logger *, struct xen_logger *, unsigned)) \
     F(CTRL, int, xc_interface_close, (struct xen_ctrl *)) \
-    F(CTRL, int, xc_domain_getinfolist, (struct xen_ctrl *, uint32_t, unsigned, void *)) \
+    F(CTRL, int, xc_domain_getinfolist, (struct xen_ctrl *, uint32_t, unsigned, struct xen_dominfo *)) \
     F(CTRL, int, xc_domain_pause, (struct xen_ctrl *, uint32_t)) \
     F(CTRL, int, xc_domain_unpause, (struct xen_ctrl *, uint32_t)) \
     F(CTRL, int, xc_domain_shutdown, (struct xen_ctrl *, uint32_t, int)) \
@@ -133,7 +133,7 @@ struct xen_logger;
     F(CTRL, int, xc_domain_populate_physmap_exact, \
       (struct xen_ctrl *, uint32_t, unsigned long, unsigned, unsigned, unsigned long *)) \
     F(CTRL, int, xc_domain_soft_reset, (struct xen_ctrl *, uint32_t)) \
-    F(CTRL, int, xc_vcpu_setcontext, (struct xen_ctrl *, uint32_t, uint32_t, void *)) \
+    F(CTRL, int, xc_vcpu_setcontext, (struct xen_ctrl *, uint32_t, uint32_t, struct xen_vcpu_context *)) \
     F(CTRL, int, xc_evtchn_alloc_unbound, (struct xen_ctrl *, uint32_t, uint32_t)) \
     F(CTRL, int, xc_gnttab_get_version, (struct xen_ctrl *, uint32_t)) \
     F(CTRL, int, xc_gnttab_query_size, (struct xen_ctrl *, struct xen_grant_size *)) \

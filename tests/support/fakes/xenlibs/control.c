@@ -21,7 +21,7 @@ int xc_interface_close(struct xen_ctrl *c)
 /* ------------------------------------------------------------ domain state */
 
 /* Lists dom0 and the guest. */
-int xc_domain_getinfolist(struct xen_ctrl *c, uint32_t first, unsigned max, void *out)
+int xc_domain_getinfolist(struct xen_ctrl *c, uint32_t first, unsigned max, struct xen_dominfo *out)
 {
     struct xen_dominfo info = {
         .tot_pages = 100, .nr_online_vcpus = VCPUS, .max_vcpu_id = VCPUS - 1, .gpaddr_bits = 46,
@@ -41,7 +41,7 @@ int xc_domain_getinfolist(struct xen_ctrl *c, uint32_t first, unsigned max, void
             info.handle[i] = (uint8_t)(0x11 * i);
     }
     info.max_pages = info.tot_pages;
-    memcpy(out, &info, sizeof info);
+    *out = info;
     return 1;
 }
 

@@ -30,7 +30,7 @@ int xc_domain_soft_reset(struct xen_ctrl *c, uint32_t domid)
     return 0;
 }
 
-int xc_vcpu_setcontext(struct xen_ctrl *c, uint32_t domid, uint32_t vcpu, void *context)
+int xc_vcpu_setcontext(struct xen_ctrl *c, uint32_t domid, uint32_t vcpu, struct xen_vcpu_context *context)
 {
     if (context || vcpu >= VCPUS)
         return set_errno(EINVAL);
