@@ -69,10 +69,11 @@ def each_domain(libs: Any) -> Iterator[Any]:
 def open_libs(*, untested: bool = False, directory: str = "") -> Any:
     """Open Xen's libraries and interfaces, and return the process-wide `struct xen_libs *`.
 
-    Raises HypervisorError without Xen or privileges, on an untested release (unless `untested`), if a library or
-    function is missing, or if a structure has an unexpected layout. `directory`: the library directory, for tests.
+    Raises HypervisorError without Xen or privileges, under XAPI, on an untested release (unless `untested`), if a
+    library or function is missing, or if a structure has an unexpected layout. `directory`: the library path in tests.
     """
     version = versions.running()
+    versions.refuse_xapi()
     versions.require_tested(version, untested=untested)
     with _lock:
         if directory not in _opened:

@@ -1,11 +1,12 @@
 """Detects dom0 and the running Xen release, and checks that the backend was tested on that release.
 
-libxenctrl and libxenguest have no stable ABI. The declarations in csrc/libs.h were compared with the headers of the
-releases listed here, and the lab tests run on them. Other releases are refused unless the operator allows them.
+libxenctrl and libxenguest have no stable ABI. The lab tests run on the releases listed here.
+Other releases are refused unless the operator allows them.
 """
 
 from __future__ import annotations
 
+import platform
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from checkpointd.util.errors import HypervisorError
 
 TESTED = ((4, 17), (4, 20))  # Debian 12 and 13
 SYSFS = Path("/sys/hypervisor")  # Linux, Documentation/ABI/stable/sysfs-hypervisor-xen
+_XAPI_SYSTEMS = {"xcp-ng": "XCP-ng", "xenenterprise": "XenServer or XCP-ng"}  # by ID in os-release(5)
 _DOM0 = 1 << 11  # XENFEAT_dom0 (public/features.h)
 
 
@@ -56,4 +58,17 @@ def require_tested(version: XenVersion, *, untested: bool) -> None:
         raise HypervisorError(
             f"checkpointd was not tested on Xen {version}. The tested releases are {known}. "
             "Use one of those, or accept the risk with --unsafe-untested-xen."
+        )
+
+
+def refuse_xapi() -> None:
+    """Raise HypervisorError on XCP-ng and XenServer, whose Xen has the version number of a tested release."""
+    try:
+        system = platform.freedesktop_os_release()["ID"]
+    except OSError:
+        return
+    if system in _XAPI_SYSTEMS:
+        raise HypervisorError(
+            f"checkpointd cannot run on {_XAPI_SYSTEMS[system]}. Each checkpoint suspends the guest, and xenopsd shuts "
+            "down a guest that it has not suspended itself. Use a host whose guests are managed by xl."
         )

@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.lib import end_reason, ffi, lib
+from checkpointd.hypervisor.xen.lib import end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.toolstack import xl
 from checkpointd.net.base import NullOutput
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
@@ -49,6 +49,14 @@ def test_running_without_xen_raises(tmp_path: Path, files: dict[str, str]) -> No
         versions.running(sysfs(tmp_path, **files))
     with pytest.raises(HypervisorError, match="dom0 of a Xen host"):
         versions.running(tmp_path / "nowhere")
+
+
+@pytest.mark.parametrize("system", ["xcp-ng", "xenenterprise"])
+def test_xapi_host_is_refused_even_with_unsafe_option(monkeypatch: pytest.MonkeyPatch, system: str) -> None:
+    monkeypatch.setattr(versions, "running", lambda: versions.XenVersion(4, 17))
+    monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": system})
+    with pytest.raises(HypervisorError, match=r"XCP-ng.*xenopsd shuts down"):
+        open_libs(untested=True)
 
 
 def test_untested_release_needs_unsafe_option() -> None:
