@@ -94,6 +94,7 @@ class Guest:
     service: bool = False  # with a network: serves a counter and sends beacons (serve.c)
     beacons: bool = True  # of the service
     dhcp: bool = False  # with a network: the address comes from a DHCP server on the bridge `guests`
+    ipv6: bool = True  # with a network; the guest then sends router solicitations
     disk: bool = False
     writable: bool = False  # the disk is attached writable, though the guest does not write to it
     persistent_grants: bool = False  # of the disk; a guest with them cannot be protected
@@ -136,6 +137,8 @@ class Guest:
             line += " spin=1"
         if self.network:
             line += f" address={'dhcp' if self.dhcp else f'{ADDRESS}/24'} echo={ECHO_PORT}"
+        if not self.ipv6:
+            line += " ipv6.disable=1"
         if self.service:
             line += f" serve={SERVICE_PORT}" + ("" if self.beacons else " beacons=0")
         if self.disk:

@@ -1,7 +1,7 @@
 """COLO mode on two real Xen hosts (docs/design/colo.md).
 
-One TCP connection requests consecutive numbers from the guest throughout each test, and the guest checks its memory and
-its disk. Each test has several steps, because a protected guest takes minutes to set up.
+One TCP connection requests consecutive numbers from the guest, and the guest checks its memory and its disk. Most tests
+have several steps, because a protected guest takes minutes to set up.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import statistics
 import sys
 import time
 from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -243,4 +244,31 @@ def test_loss_of_vm_secondary_and_either_host_keeps_the_connection(
             vm = domid(rig.a, VM)
             diverge(wire)
             fail_over(reverse, wire, client)
-            assert domid(rig.a, GUEST.name) != vm, "a VM that had not vouched was promoted"
+            # The VM completes its rollback within the heartbeat timeout, and may then vouch for a reply that was
+            # mirrored before the loss. So either copy is correct.
+            record_property("promoted", "secondary VM" if domid(rig.a, GUEST.name) == vm else "checkpoint")
+
+
+@pytest.mark.loses_host
+def test_checkpoint_is_promoted_if_the_vm_has_not_vouched(rig: Rig, wire: Wire) -> None:
+    """The guest sends nothing while it is protected. Its VM is destroyed at the failover, and a new domain is built."""
+    rig.make_volumes()
+    rig.secondary()
+    running = rig.create(replace(GUEST, ipv6=False))
+    with wire.connect(ADDRESS, SERVICE_PORT, FAILOVER_LIMIT) as connection, connection.makefile("rb") as replies:
+        connection.sendall(b"\n")
+        assert replies.readline() == b"1\n"
+        rig.protected(running, protect(rig, running), epochs=1, colo=True)
+        vm = domid(rig.b, VM)
+        there = rig.console(rig.b, GUEST.name)
+        rig.a.pull_plug()
+        pulled = time.monotonic()
+        wire.wait(lambda frame: frame.host == rig.b.name and frame.source == MAC, FAILOVER_LIMIT, "the guest")
+        log(f"first frame after {time.monotonic() - pulled:.0f} s")
+        there.clear()  # as in fail_over()
+        connection.sendall(b"\n")
+        assert replies.readline() == b"2\n"
+    wait_disk_io(there, time.monotonic(), FAILOVER_LIMIT)
+    assert domid(rig.b, GUEST.name) != vm, "a VM that had not vouched was promoted"
+    assert not rig.state(rig.b, VM)
+    check_normal_guest(rig.b)
