@@ -111,7 +111,7 @@ EXPENSIVE = (*CLUSTER_NAMES, "colo", "compression", "full_sync", "many_guests", 
 def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     if name == "network" and (why := skip_reason()):
         pytest.skip(why)
-    if name == "emulator" and (why := device_model.missing()):
+    if name == "device_model" and (why := device_model.missing()):
         pytest.skip(why)
     assert developer_bench(["--smallest", "--json", name]) == 0
     check_results(name, capsys.readouterr().out)

@@ -365,7 +365,7 @@ def test_every_option_is_read_somewhere() -> None:
     sources = [path for top in ("checkpointd", "primary", "secondary") for path in (ROOT / top).rglob("*.py")]
     text = "".join(path.read_text(encoding="utf-8") for path in sources if path.name != "config.py")
     names = {name for cls in (PrimaryOptions, SecondaryOptions) for name in options.rows(cls)}
-    assert {name for name in names if not re.search(rf"options\.{name}\b", text)} == set()
+    assert {name for name in names if not re.search(rf"options\.(effective_)?{name}\b", text)} == set()
 
 
 def test_default_ports_do_not_overlap() -> None:
