@@ -37,7 +37,7 @@ from checkpointd.util.errors import (
 from checkpointd.util.spawn import module_command
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
-from tests.support.processes import state_of, until
+from tests.support.processes import state_of, stop_process, until
 
 DOMID = 4
 TIMEOUT = 60.0  # s; expires only if the test fails
@@ -159,7 +159,7 @@ def test_secondary_sigterm_with_the_only_copy_fails_over_before_exit(site: Site)
     """The guest's host and its engine die just as the secondary gets SIGTERM."""
     primary, secondary = site.protect()
     assert site.client("user").set("key", "kept").version == 1
-    primary.process.send_signal(signal.SIGSTOP)  # so that it cannot respond
+    stop_process(primary.process.pid)  # so that it cannot respond
     secondary.process.send_signal(signal.SIGTERM)
     site.guest.kill()
     primary.kill()
@@ -187,7 +187,7 @@ def test_primary_sigterm_after_guest_death_keeps_the_replica(site: Site) -> None
     """The engine gets SIGTERM before it detects the guest's death."""
     primary, secondary = site.protect()
     assert site.client("user").set("key", "kept").version == 1
-    primary.process.send_signal(signal.SIGSTOP)
+    stop_process(primary.process.pid)
     site.guest.kill()
     primary.process.send_signal(signal.SIGTERM)
     primary.process.send_signal(signal.SIGCONT)
@@ -314,7 +314,7 @@ def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
 def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None:
     """A heartbeat timeout is not enough. Output is released only once the secondary's process is known to be dead."""
     primary, secondary = site.protect("--on-peer-loss", "continue", "--peer-timeout", "400ms")
-    os.kill(secondary.pid, signal.SIGSTOP)
+    stop_process(secondary.pid)
     primary.state("disconnected")
     site.send("writer 1 set key value")
     until(lambda: site.view().buffered, "a buffered reply")
@@ -337,7 +337,7 @@ def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> N
     session = status_of(site.rig, secondary)["domains"][0]["session"]
     secondary.catch_up()
     before = len(secondary.notifications)
-    os.kill(secondary.pid, signal.SIGSTOP)
+    stop_process(secondary.pid)
     primary.state("disconnected")  # after 2 s, twice the secondary's timeout
     since = primary.catch_up()
     os.kill(secondary.pid, signal.SIGCONT)
@@ -378,7 +378,7 @@ def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -
 def test_frozen_primary_is_fenced(site: Site) -> None:
     primary, secondary = site.protect()
     answer = site.client("writer").set("key", "value")
-    os.kill(primary.pid, signal.SIGSTOP)
+    stop_process(primary.pid)
     secondary.state("active")
     site.guest.wait()  # killed by the fence
     os.kill(primary.pid, signal.SIGCONT)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.wire.messages import FromPrimary, Invalidate
-from tests.support.processes import until
+from tests.support.processes import stop_process, until
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary
 
 PIDFD_GETFD = 438  # system call number, the same on every architecture
@@ -91,7 +91,7 @@ def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping
 def test_primary_with_stalled_guest_keeps_the_replica(pair: Pair) -> None:
     """The guest's host process is stopped or starved, so the replica may be the only usable copy."""
     guest, secondary, engine = pair.protected(stall_timeout=1000 * MS, suspend_timeout=200 * MS)
-    os.kill(guest.process.pid, signal.SIGSTOP)
+    stop_process(guest.process.pid)
     try:
         until(lambda: engine.thread.over or secondary.state(guest) in ("invalidated", "active"), "the engine's exit")
         assert secondary.state(guest) != "invalidated"

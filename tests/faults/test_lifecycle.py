@@ -26,7 +26,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError
 from checkpointd.wire.frames import Kind
 from tests.support.oracles.resources import value_of
-from tests.support.processes import until
+from tests.support.processes import stop_process, until
 from tests.support.rigs.pair import MS, Engine, Guest, Pair, Secondary, Table
 from tests.support.rigs.proxy import Proxy
 
@@ -194,7 +194,7 @@ def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pai
 def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> None:
     """The epoch fails, and protection continues without a resync."""
     guest, secondary, engine = pair.protected("dirty:64@20", suspend_timeout=50 * MS)
-    os.kill(guest.info.host.pid, signal.SIGSTOP)
+    stop_process(guest.info.host.pid)
     try:
         until(lambda: _failed(engine) >= 2, "pauses that time out")
     finally:

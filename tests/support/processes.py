@@ -63,6 +63,13 @@ def wait_stopped(child: int, timeout: float = TIMEOUT) -> bool:
         raise WaitTimeoutError(f"process {child} did not stop within {timeout:.0f} s") from None
 
 
+def stop_process(pid: int) -> None:
+    """Send SIGSTOP, and wait until all threads have stopped. They run on until one of them has handled the signal."""
+    os.kill(pid, signal.SIGSTOP)
+    tasks = Path(f"/proc/{pid}/task")
+    until(lambda: all(state_of(int(task.name)) in ("T", "Z", "") for task in tasks.glob("*")), f"the stop of {pid}")
+
+
 PTRACE_SEIZE = 0x4206  # <sys/ptrace.h>
 WALL = 0x40000000  # __WALL of <linux/wait.h>: also wait for threads
 

@@ -17,7 +17,7 @@ from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon import history
 from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from tests.support.processes import until
+from tests.support.processes import stop_process, until
 
 OPTIONS = ("--mode", "colo", "--interval", "500ms")  # a long interval, so that a busy machine causes no fallback
 
@@ -46,7 +46,7 @@ def freeze_after_vouch(owner: ClusterHost, standby: ClusterHost, client: KvClien
     (primary,) = owner.rig.entries("primary")
     while True:
         value = int(client.incr("counter").value)
-        os.kill(primary.pid, signal.SIGSTOP)
+        stop_process(primary.pid)
         if replica_on(standby).get("copy_to_promote") == "secondary-vm":
             return value
         os.kill(primary.pid, signal.SIGCONT)

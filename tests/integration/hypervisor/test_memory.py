@@ -15,8 +15,9 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.errors import HypervisorError
+from tests.support.processes import stop_process
 from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, page, sender
-from tests.support.rigs.host_processes import free_port, stop_host, wait_step
+from tests.support.rigs.host_processes import free_port, wait_step
 
 if TYPE_CHECKING:
     import socket
@@ -233,7 +234,7 @@ def test_map_with_stopped_host_times_out(backend: EmbeddedRig) -> None:
     _, table = backend.attach(info)
     wait_step(info, 1023)
     kept = table.map(512, 8)
-    stop_host(info)
+    stop_process(info.host.pid)
     base = ffi.new("void **")
     assert table.table.map(table.table.domain, 0, 8, base) == -errno.ETIMEDOUT
     assert table.unmap(kept, 8) == 0

@@ -18,7 +18,8 @@ from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from tests.support.fakes.plain_bitmap import PlainBitmap
-from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, stop_host, wait_step
+from tests.support.processes import stop_process
+from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -143,7 +144,7 @@ class EmbeddedRig:
 
     def stop(self, info: DomainInfo) -> None:
         """Stop the guest's host process until cont()."""
-        stop_host(info)
+        stop_process(info.host.pid)
 
     def cont(self, info: DomainInfo) -> None:
         os.kill(info.host.pid, signal.SIGCONT)

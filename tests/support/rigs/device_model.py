@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.fakes.libxen import DOMID
-from tests.support.processes import until
+from tests.support.processes import stop_process, until
 
 PROGRAM = Path("/usr/libexec/xen-qemu-system-i386")  # of the package qemu-system-xen
 # The devices of a typical guest installed from a CD: 200 KB of state.
@@ -95,7 +95,7 @@ class DeviceModel:
         return bool(self.ask("query-status")["running"])
 
     def hang(self) -> None:
-        self.process.send_signal(signal.SIGSTOP)
+        stop_process(self.process.pid)
 
     def cont(self) -> None:
         self.process.send_signal(signal.SIGCONT)

@@ -7,7 +7,6 @@ import select
 import signal
 import time
 from contextlib import suppress
-from pathlib import Path
 
 from checkpointd.demo.rig import Rig
 from checkpointd.hypervisor.base import DomainInfo
@@ -42,11 +41,3 @@ def wait_step(info: DomainInfo, step: int) -> None:
     deadline = time.monotonic() + PATIENCE
     while toolstack.query(info).step < step:
         assert time.monotonic() < deadline, f"the guest did not reach step {step}"
-
-
-def stop_host(info: DomainInfo) -> None:
-    """SIGSTOP, and wait until every thread has stopped."""
-    os.kill(info.host.pid, signal.SIGSTOP)
-    tasks = list(Path(f"/proc/{info.host.pid}/task").iterdir())
-    while not all(") T" in (task / "stat").read_text() for task in tasks):
-        os.sched_yield()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from contextlib import closing
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
@@ -17,7 +15,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.wake import Wake
 from tests.support.fakes.file_domain import KERNEL, UUID
 from tests.support.fakes.nbd import FakeKernel
-from tests.support.processes import until, wait_stopped
+from tests.support.processes import stop_process, until
 from tests.support.rigs.xen_primary import PrimaryHost
 
 if TYPE_CHECKING:
@@ -51,8 +49,7 @@ def test_detached_mirror_restarts_supervisor_only_if_stopped(
     restart = Mock()
     with closing(MirroredDisks(INFO, host.run_dir, print, restart)) as disks:
         if stopped:
-            os.kill(host.supervisors[0], signal.SIGSTOP)
-            assert wait_stopped(host.supervisors[0])
+            stop_process(host.supervisors[0])
         disks.write_log.start()
         monkeypatch.setattr(dm, "mirror", lambda _: None)
         until(lambda: disks.write_log.lost, "a detached mirror")
@@ -64,7 +61,6 @@ def test_supervisor_that_neither_starts_server_nor_fails_is_replaced(
 ) -> None:
     monkeypatch.setattr(mirror, "SERVER_TIMEOUT", 0.1)
     supervisor = host.attach()
-    os.kill(host.supervisors[0], signal.SIGSTOP)
-    assert wait_stopped(host.supervisors[0])
+    stop_process(host.supervisors[0])
     MirroredDisks(INFO, host.run_dir, print, supervisor.restart).close()
     host.wait_gone(host.supervisors[0])

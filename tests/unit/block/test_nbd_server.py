@@ -26,7 +26,7 @@ from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.disks import records
 from tests.support.fakes.file_domain import KERNEL, UUID
 from tests.support.fakes.nbd import FLUSH, READ, TRIM, WRITE, WRITE_ZEROES, FakeKernel
-from tests.support.processes import TIMEOUT, until
+from tests.support.processes import TIMEOUT, stop_process, until
 from tests.support.rigs.disk_load import BLOCK, MOST, Load, Replica
 from tests.support.rigs.xen_primary import PrimaryHost
 
@@ -286,7 +286,7 @@ def test_next_engine_keeps_server_and_write_log(host: HostWithDisks, old_supervi
     host.kernel.devices[0].ask(WRITE, 5 * REGION_BYTES, bytes(BLOCK))
     server = host.wait_nbd_pid()
     if old_supervisor == "stopped":
-        os.kill(host.supervisors[0], signal.SIGSTOP)
+        stop_process(host.supervisors[0])
     assert host.start_engine().write_log.written_after(0, closed) == [5]
     with suppress(ProcessLookupError):  # it has already exited
         os.kill(host.supervisors[0], signal.SIGCONT)
@@ -300,7 +300,7 @@ def test_supervisor_stopped_while_starting_server_is_killed_by_next_engine(
 ) -> None:
     def stop_supervisor(name: str, size: int, server: socket.socket) -> int:
         monkeypatch.undo()
-        os.kill(host.supervisors[0], signal.SIGSTOP)
+        stop_process(host.supervisors[0])
         return host.kernel._connect(name, size, server)
 
     monkeypatch.setattr(host.kernel, "_connect", stop_supervisor)

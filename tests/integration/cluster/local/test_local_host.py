@@ -28,7 +28,7 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UnsupportedGuestError
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
-from tests.support.processes import TIMEOUT, send_signal, state_of, until
+from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 MARK = "LOCAL_HOST_TEST"  # in the environment of all processes of a test
@@ -206,8 +206,7 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
         standby.local.purge_volumes(UUID)
     engine, secondary = owner.pid("primary"), standby.pid("secondary")
     for pid in (secondary, engine):
-        os.kill(pid, signal.SIGSTOP)
-        until(lambda: state_of(pid) == "T", "the stop")  # noqa: B023
+        stop_process(pid)
     assert standby.guest.replica is not None
     assert (standby.guest.replica.state, standby.observe().secondary_ready) == (ReplicaState.UNRESPONSIVE, False)
     assert owner.guest.engine == EngineReport(state=EngineState.UNRESPONSIVE)
@@ -280,7 +279,7 @@ def test_only_the_agents_pause_is_held_and_frozen_guest_is_destroyed(site: Site)
         assert (host.guest.domain, host.guest.held) == (DomainState.PAUSED, held)
         host.do(a.ResumeGuest(UUID))
         site.write("resumed")
-    os.kill(host.guest_pid(), signal.SIGSTOP)
+    stop_process(host.guest_pid())
     host.wait(lambda guest: guest.domain is DomainState.UNKNOWN)
     host.do(a.DestroyGuest(UUID))
     assert (host.guest.domain, host.guest.end) == (DomainState.ABSENT, None)

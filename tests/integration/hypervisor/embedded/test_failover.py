@@ -27,9 +27,9 @@ from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UsageError
 from checkpointd.util.problem import Problem
-from tests.support.processes import command_line, until
+from tests.support.processes import command_line, stop_process, until
 from tests.support.rigs.embedded_guests import capture, client_of
-from tests.support.rigs.host_processes import PATIENCE, stop_host, wait_exit, wait_step
+from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -306,7 +306,7 @@ def test_probe_reports_later_engine_as_another(primary: Side) -> None:
 
 def test_fence_stopped_host_kills_it(primary: Side) -> None:
     info = primary.guest()
-    stop_host(info)
+    stop_process(info.host.pid)
     with closing(EmbeddedFence(info.host)) as fence:
         view = fence.probe(0.05)
         assert (view.alive, view.engine_attached) == (True, None)

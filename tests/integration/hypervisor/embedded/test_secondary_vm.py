@@ -23,7 +23,7 @@ from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.native import Bitmap
 from checkpointd.net.packet_mirror import RecordKind
 from checkpointd.util.errors import HypervisorError
-from tests.support.processes import state_of, until
+from tests.support.processes import stop_process, until
 from tests.support.rigs.backends import wait_buffered
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 from tests.support.rigs.secondary_vm import BothVms
@@ -187,8 +187,7 @@ def test_interrupt_ends_a_rollback_that_waits_for_a_stopped_secondary_vm(
     sides: tuple[Side, Side], tmp_path: Path
 ) -> None:
     with BothVms(sides, sides[0].guest("kv", PAGES), tmp_path) as both, ThreadPoolExecutor(1) as thread:
-        os.kill(both.vm_pid, signal.SIGSTOP)
-        until(lambda: state_of(both.vm_pid) == "T", "the stop")
+        stop_process(both.vm_pid)
         rollback = thread.submit(both.vm.rollback, both.replica)
         until(lambda: both.vm._unanswered, "the rollback's request")
         assert not both.replica.lock.locked()

@@ -15,7 +15,7 @@ from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, clean_up, r
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.proc import identify
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
-from tests.support.processes import TIMEOUT
+from tests.support.processes import TIMEOUT, stop_process
 from tests.support.rigs.xen_primary import PrimaryHost
 
 
@@ -172,7 +172,7 @@ def test_recover_with_running_engine_refuses_unless_forced(host: PrimaryHost) ->
 
 def test_recover_with_hung_supervisor_reports_it_and_kills_it_if_forced(host: PrimaryHost) -> None:
     engine = host.engine()
-    os.kill(host.supervisors[0], signal.SIGSTOP)
+    stop_process(host.supervisors[0])
     engine.kill()
     engine.wait(TIMEOUT)
     with pytest.raises(DomainBusyError, match=r"supervisor hangs.* --force` to kill the supervisor"):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import struct
 import threading
 from collections.abc import Callable
@@ -20,7 +19,7 @@ from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import CONFIG, HASTY, PATIENCE, PATIENT, STATIC, UUID, devices, tail
-from tests.support.processes import until
+from tests.support.processes import stop_process, until
 
 
 def start(receiver: XlReceiver) -> None:
@@ -140,7 +139,7 @@ def test_stalled_xl_times_out_without_partial_seal(xen: FakeDomains) -> None:
     try:
         start_and_hold(receiver)
         domain = xen.the(UUID)
-        os.kill(domain["xl"], signal.SIGSTOP)
+        stop_process(domain["xl"])
         with pytest.raises(HypervisorError, match="read nothing for"):
             receiver.feed(one_page(1) * 2000)  # more than any pipe takes
         full = receiver.unread
