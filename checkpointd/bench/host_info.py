@@ -25,7 +25,7 @@ class HostInfo:
     last_level_cache: int  # bytes
     linux: str
     python: str
-    kernel: str  # of the hot path: avx2 or scalar
+    kernel: str  # of the hot path: avx2, sse2 or scalar
     version: str  # of checkpointd
     commit: str  # "": not from a checkout
 

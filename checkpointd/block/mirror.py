@@ -234,6 +234,13 @@ class MirroredDisks:
         self.write_log.copy_left = sum(disk.left for disk in self._disks)
 
 
+class _RegionBuffer(threading.local):
+    """Page-aligned memory for O_DIRECT, for each thread. Under Xen, mapping it anew costs more than hashing it."""
+
+    def __init__(self) -> None:
+        self.memory = mmap.mmap(-1, REGION_BYTES)
+
+
 class _Disk:
     """One disk. Performs the steps of its MirrorMachine."""
 
@@ -250,6 +257,7 @@ class _Disk:
         self._write_log = write_log
         self._number = number
         self._last_error = ""  # "": the last poll succeeded
+        self._buffer = _RegionBuffer()
         table = dm.read(self._device)
         if table is None:
             raise HypervisorError(
@@ -350,13 +358,13 @@ class _Disk:
     def read(self, region: int) -> bytes:
         """Read a region of the volume. Raises OSError."""
         at = region * REGION_BYTES
-        # The guest's writes bypass the page cache, so this must too. O_DIRECT needs a page-aligned buffer.
+        # The guest's writes bypass the page cache, so this must too.
         fd = os.open(dm.path_of(self._volume), os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
         try:
-            with mmap.mmap(-1, min(REGION_BYTES, self._size - at)) as content:
-                if os.preadv(fd, [content], at) != len(content):
-                    raise OSError(errno.EIO, os.strerror(errno.EIO))
-                return content[:]
+            content = memoryview(self._buffer.memory)[: self._size - at]
+            if os.preadv(fd, [content], at) != len(content):
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            return bytes(content)
         finally:
             os.close(fd)
 

@@ -113,6 +113,59 @@ static const struct ck_simd scalar = {
 
 #include <immintrin.h>
 
+/* SSE2, which every x86-64 has. Only the loops that the compiler does not vectorise well are written out. */
+
+static __m128i load128(const void *at) { return _mm_loadu_si128(at); }
+
+/* Two pairs at once: the low and the high half of each 64-bit lane are the two factors. */
+static __m128i sse2_products(__m128i message, __m128i key)
+{
+    __m128i sum = _mm_add_epi32(message, key);
+
+    return _mm_mul_epu32(sum, _mm_shuffle_epi32(sum, _MM_SHUFFLE(3, 3, 1, 1)));
+}
+
+static uint64_t sse2_sum(__m128i lanes)
+{
+    return (uint64_t)_mm_cvtsi128_si64(_mm_add_epi64(lanes, _mm_unpackhi_epi64(lanes, lanes)));
+}
+
+static void sse2_nh(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block, uint64_t sums[2])
+{
+    __m128i first = _mm_setzero_si128(), second = _mm_setzero_si128(), current = load128(key);
+
+#pragma GCC unroll 8
+    for (size_t i = 0; i < CK_NH_BLOCK / 4; i += 4) {
+        __m128i message = load128(block + 4 * i), next = load128(key + i + 4);
+
+        first = _mm_add_epi64(first, sse2_products(message, current));
+        second = _mm_add_epi64(second, sse2_products(message, next));
+        current = next;
+    }
+    sums[0] = sse2_sum(first);
+    sums[1] = sse2_sum(second);
+}
+
+/* Most lines are unchanged, and SSE2 cannot compare words, so only the test for any change is vectorised. */
+static inline unsigned sse2_line(const uint8_t *was, const uint8_t *now)
+{
+    __m128i same = _mm_cmpeq_epi8(load128(was), load128(now));
+
+    for (unsigned at = 16; at < CK_LINE; at += 16)
+        same = _mm_and_si128(same, _mm_cmpeq_epi8(load128(was + at), load128(now + at)));
+    return _mm_movemask_epi8(same) == 0xffff ? 0 : scalar_line(was, now);
+}
+
+static uint32_t sse2_changes(uint8_t *was, const uint8_t *now, uint8_t *out)
+{
+    return changes_by(sse2_line, was, now, out);
+}
+
+static const struct ck_simd sse2 = {
+    "sse2",           scalar_page_is_zero, sse2_nh,      scalar_count,
+    scalar_copy_page, scalar_copied,       sse2_changes,
+};
+
 #define AVX2 __attribute__((target("avx2,popcnt")))
 
 AVX2 static __m256i load256(const void *at) { return _mm256_loadu_si256(at); }
@@ -141,9 +194,7 @@ AVX2 static __m256i nh_products(__m256i message, const uint32_t *key)
 
 AVX2 static uint64_t sum_lanes(__m256i lanes)
 {
-    __m128i two = _mm_add_epi64(_mm256_castsi256_si128(lanes), _mm256_extracti128_si256(lanes, 1));
-
-    return (uint64_t)_mm_cvtsi128_si64(two) + (uint64_t)_mm_extract_epi64(two, 1);
+    return sse2_sum(_mm_add_epi64(_mm256_castsi256_si128(lanes), _mm256_extracti128_si256(lanes, 1)));
 }
 
 AVX2 static void avx2_nh(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block, uint64_t sums[2])
@@ -215,9 +266,9 @@ static bool avx2_supported(void)
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("popcnt");
 }
 
-static const struct ck_simd *const implementations[] = {&scalar, &avx2};
+static const struct ck_simd *const implementations[] = {&scalar, &sse2, &avx2};
 
-bool ck_simd_supported(unsigned index) { return index == 0 || (index == 1 && avx2_supported()); }
+bool ck_simd_supported(unsigned index) { return ck_simd_at(index) && (ck_simd_at(index) != &avx2 || avx2_supported()); }
 
 #else
 

@@ -81,7 +81,7 @@ _simd = select_simd(os.environ.get(SIMD_ENVIRONMENT))
 
 
 def simd_name() -> str:
-    """Return the name of the SIMD implementation in use: "avx2" or "scalar"."""
+    """Return the name of the SIMD implementation in use: "avx2", "sse2" or "scalar"."""
     return _simd
 
 

@@ -23,7 +23,7 @@ from checkpointd.wire.frames import (
     pack_message,
     unpack_message,
 )
-from checkpointd.wire.sockets import BULK, monitored_dealer, next_event
+from checkpointd.wire.sockets import BULK, is_readable, monitored_dealer, next_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -160,11 +160,8 @@ class BulkLink:
 
     def _drain(self) -> tuple[Header, BytesLike] | None:
         """Process received confirmations without blocking, up to the first other frame, which is returned."""
-        while self._socket is not None:
-            try:
-                parts = self._socket.recv_multipart(zmq.NOBLOCK)
-            except zmq.Again:
-                break
+        while self._socket is not None and is_readable(self._socket):
+            parts = self._socket.recv_multipart(zmq.NOBLOCK)
             header, payload = unpack_message(parts, Channel.BULK_TO_PRIMARY)
             if header.kind is not Kind.BULK_ACK:
                 return header, payload
@@ -206,7 +203,7 @@ class BulkLink:
         if self._socket is None:
             self._open_socket()
         assert self._monitor is not None, "it is created with the socket"
-        while self._monitor.poll(0):
+        while is_readable(self._monitor):
             event = next_event(self._monitor)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self.problem = None

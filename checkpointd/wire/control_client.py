@@ -17,7 +17,7 @@ from checkpointd.wire import connect_errors
 from checkpointd.wire.frames import FrameError
 from checkpointd.wire.messages import Hello, encode
 from checkpointd.wire.session import ControlSession, LoopProgress
-from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, CONTROL, monitored_dealer, next_event
+from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, CONTROL, is_readable, monitored_dealer, next_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -212,7 +212,7 @@ class ControlLink:
 
     def _watch(self, monitor: Socket) -> None:
         """Process the monitor's events, and log each change of the connection once."""
-        while monitor.poll(0):
+        while is_readable(monitor):
             event = next_event(monitor)
             problem = self._diagnoser.diagnose(event, self._clock())
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
@@ -240,10 +240,9 @@ class ControlLink:
 
     def _receive(self, socket: Socket) -> None:
         for _ in range(_RECEIVE_BATCH):
-            try:
-                frames = socket.recv_multipart(zmq.NOBLOCK, copy=False)
-            except zmq.Again:
+            if not is_readable(socket):
                 return
+            frames = socket.recv_multipart(zmq.NOBLOCK, copy=False)
             now = self._clock()
             try:
                 message = self._session.received([frame.bytes for frame in frames], now)

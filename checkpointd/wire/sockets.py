@@ -14,7 +14,7 @@ import socket as net
 import sys
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 import zmq
 
@@ -48,6 +48,7 @@ RECONNECT_MAX_MS: Final = 1000
 
 BACKLOG: Final = 256  # connections that the kernel queues while the I/O thread is busy
 
+_POLLIN: Final = int(zmq.POLLIN)  # arithmetic on the enum takes longer than the call
 _monitors: Final = itertools.count()  # each monitor needs a unique address in its context
 
 
@@ -214,6 +215,11 @@ def _cannot_listen(address: str, port: int, code: int | None) -> WireError:
 def bound_port(socket: Socket) -> int:
     """Return the port that a router listens on. If it was created with port 0, the kernel has chosen the port."""
     return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+
+
+def is_readable(socket: Socket) -> bool:
+    """Return whether a message is waiting. Twice as fast as poll(0), or as a receive that raises zmq.Again."""
+    return bool(cast("int", socket.get(zmq.EVENTS)) & _POLLIN)
 
 
 def next_event(monitor: Socket) -> zmq.Event:
