@@ -177,6 +177,13 @@ class _WriteLog:
         self, wlog: CData, parent: int, keep: list[int], nr_keep: int, margin: int, timeout_ns: int, /
     ) -> int: ...
 
+class _AsyncWrite:
+    CK_ASYNC_WRITES_MAX: int
+
+    def ck_async_write(
+        self, context: CData, fd: int, data: CData, offsets: list[int], lengths: list[int], count: int, /
+    ) -> int: ...
+
 class _Redirection:
     def ck_redirect_to_tap(self, tap: int, log: CData, log_size: int, /) -> int: ...
     def ck_redirect_pass(self, log: CData, log_size: int, /) -> int: ...
@@ -184,7 +191,7 @@ class _Redirection:
     def ck_redirect_tap_egress(self, log: CData, log_size: int, /) -> int: ...
     def ck_redirect_count_tcx(self, guest: int, /) -> int: ...
 
-class _Lib(_Simd, _Bitmaps, _Digests, _Staging, _Image, _Delta, _Output, _WriteLog, _Redirection):
+class _Lib(_Simd, _Bitmaps, _Digests, _Staging, _Image, _Delta, _Output, _WriteLog, _AsyncWrite, _Redirection):
     CK_SOURCE_HASH: CData
 
 lib: _Lib

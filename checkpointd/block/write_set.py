@@ -95,21 +95,26 @@ class WriteSet:
             self.add(disk, extent)
 
     def runs(self) -> Iterator[tuple[str, int, bytes | bytearray | memoryview]]:
-        """Yield the writes as disk, offset and data. Adjacent extents are joined, because up to some size a write takes
-        the same time regardless of its length.
+        """Yield the runs_of() all disks, as disk, offset and data."""
+        for disk in self._disks:
+            for offset, data in self.runs_of(disk):
+                yield disk, offset, data
+
+    def runs_of(self, disk: str) -> Iterator[tuple[int, bytes]]:
+        """Yield one disk's writes as offset and data, in ascending order. Adjacent extents are joined, because up to
+        some size a write takes the same time regardless of its length.
         """
-        for disk, extents in self._disks.items():
-            joined: list[bytes | bytearray | memoryview] = []
-            start = end = 0
-            for at, data in _pieces(extents):
-                if at != end or end - start + len(data) > RUN:
-                    if joined:
-                        yield disk, start, b"".join(joined)
-                    joined, start = [], at
-                joined.append(data)
-                end = at + len(data)
-            if joined:
-                yield disk, start, b"".join(joined)
+        joined: list[bytes | bytearray | memoryview] = []
+        start = end = 0
+        for at, data in _pieces(self._disks.get(disk, [])):
+            if at != end or end - start + len(data) > RUN:
+                if joined:
+                    yield start, b"".join(joined)
+                joined, start = [], at
+            joined.append(data)
+            end = at + len(data)
+        if joined:
+            yield start, b"".join(joined)
 
 
 def apply_extents(content: bytearray, offset: int, extents: Iterable[Extent]) -> bytearray:

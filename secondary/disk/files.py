@@ -20,10 +20,13 @@ from checkpointd.block import geometry
 from checkpointd.block.io_stall import PendingCalls
 from checkpointd.block.superblock import AREAS, BLOCK
 from checkpointd.block.volume import loop_of
+from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from checkpointd.wire.frames import BytesLike
 
 STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
@@ -43,6 +46,10 @@ class File(Protocol):
         ...
 
     def write(self, offset: int, data: BytesLike) -> None: ...
+    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
+        """Write each data at its offset, in any order. They must not overlap. After an error, any may be written."""
+        ...
+
     def sync(self) -> None:
         """Flush all writes to stable storage."""
         ...
@@ -70,7 +77,7 @@ class DirectFile:
         open in another secondary.
         """
         self.name = str(path)
-        self.writes = 0  # number of write() calls so far; any thread may read it
+        self.writes = 0  # grows with each write; any thread may read it
         self._path = path
         self._calls = calls or PendingCalls()
         self._direct = geometry.allows_direct_io(path)
@@ -118,9 +125,7 @@ class DirectFile:
         return bytes(found)
 
     def write(self, offset: int, data: BytesLike) -> None:
-        self._detect_foreign_write()
-        self._synced = None
-        self.writes += 1
+        self._will_write()
         for at in range(0, len(data), STEP):
             step = min(STEP, len(data) - at)
             self._view[:step] = data[at : at + step]
@@ -128,6 +133,35 @@ class DirectFile:
             while done < step:  # a disk that fills up causes a short write
                 with self._calls.timing(self.name):
                     done += os.pwritev(self._fd, [self._view[done:step]], offset + at + done)
+
+    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
+        group: list[tuple[int, BytesLike]] = []
+        size = 0
+        for write in writes:
+            length = len(write[1])
+            if len(group) == WRITES_MAX or size + length > STEP:
+                self._write_group(group)
+                group, size = [], 0
+            group.append(write)
+            size += length
+        self._write_group(group)
+
+    def _write_group(self, writes: Sequence[tuple[int, BytesLike]]) -> None:
+        """Submit writes together. If there are several, they must fit the buffer."""
+        if len(writes) > 1:
+            self._will_write()
+            self._buffer.seek(0)
+            lengths = [self._buffer.write(data) for _, data in writes]
+            with self._calls.timing(self.name):
+                if write_concurrently(self._fd, self._buffer, [offset for offset, _ in writes], lengths):
+                    return
+        for offset, data in writes:  # this also completes short writes, and raises the error of a failed one
+            self.write(offset, data)
+
+    def _will_write(self) -> None:
+        self._detect_foreign_write()
+        self._synced = None
+        self.writes += 1
 
     def sync(self) -> None:
         with self._calls.timing(self.name):

@@ -658,10 +658,13 @@ class DiskStore:
 
     def _write_volumes(self, writes: WriteSet) -> None:
         self._sentinels.drop(writes)
-        for disk, offset, data in writes.runs():
-            with _errors_of(self._volumes[disk]):
-                self._volumes[disk].write(offset, data)
-            failpoints.point("disk.mid-apply")
+        for disk, volume in self._volumes.items():
+            runs = writes.runs_of(disk)
+            if first := next(runs, None):
+                with _errors_of(volume):
+                    volume.write(*first)  # separately, so that a crash at the failpoint leaves a mixture
+                    failpoints.point("disk.mid-apply")
+                    volume.write_scattered(runs)
 
     def _sync_volumes(self) -> None:
         for volume in self._volumes.values():

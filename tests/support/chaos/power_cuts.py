@@ -28,7 +28,7 @@ from checkpointd.secondary.disk import DirectFile, DiskFailedError, DiskStore, J
 from checkpointd.wire.resync_state import ResumePoint, Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
     from checkpointd.secondary.disk.files import File
@@ -62,6 +62,10 @@ class MemoryFile:
 
     def write(self, offset: int, data: BytesLike) -> None:
         self._content[offset : offset + len(data)] = data
+
+    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
+        for write in writes:
+            self.write(*write)
 
     def sync(self) -> None: ...
     def close(self) -> None: ...
@@ -168,6 +172,10 @@ class LoggedFile:
         self._log.actions.append(Action(self.name, offset, data))
         if fails:
             raise OSError(fails, os.strerror(fails))
+
+    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
+        for write in reversed([*writes]):  # the store must not depend on their order
+            self.write(*write)
 
     def sync(self) -> None:
         if self._kind == self._log.skip_sync:

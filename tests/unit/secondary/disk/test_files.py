@@ -1,0 +1,110 @@
+"""Scattered writes have the same result as consecutive ones, with and without the kernel's asynchronous I/O."""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+from contextlib import closing
+from random import Random
+from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.block import io_stall
+from checkpointd.block.io_stall import PendingCalls
+from checkpointd.native import async_write
+from checkpointd.native.async_write import WRITES_MAX, write_concurrently
+from checkpointd.secondary.disk import DirectFile, files
+from checkpointd.secondary.disk.files import STEP
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+SECTOR = 512  # bytes
+SIZE = 4 * STEP  # bytes of the volume
+TWO = [(0, b"a" * SECTOR), (4 * SECTOR, b"b" * 2 * SECTOR)]
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    """A sparse raw file, so that concurrent writes also allocate parts of the same block."""
+    (tmp_path / "volume").touch()
+    os.truncate(tmp_path / "volume", SIZE)
+    return tmp_path / "volume"
+
+
+@pytest.mark.parametrize("asynchronous", [True, False])
+@pytest.mark.parametrize(
+    "sectors",
+    [[], [1] * (2 * WRITES_MAX + 1), [1, 8, 3] * 10, [STEP // SECTOR // 2] * 3 + [1, STEP // SECTOR + 1, 1, 1]],
+    ids=["none", "many", "mixed", "large"],
+)
+def test_write_scattered_any_sizes_writes_exactly_those_bytes(
+    path: Path, monkeypatch: pytest.MonkeyPatch, sectors: list[int], asynchronous: bool
+) -> None:
+    if not asynchronous:
+        monkeypatch.setattr(files, "write_concurrently", lambda *_: False)
+    chance, expected, writes, at = Random(1), bytearray(SIZE), [], 0
+    for count in sectors:
+        at += chance.randrange(3) * SECTOR
+        data = expected[at : at + count * SECTOR] = chance.randbytes(count * SECTOR)
+        writes.append((at, data))
+        at += len(data)
+    with closing(DirectFile(path)) as volume:
+        volume.write_scattered(iter(writes))
+        assert volume.read(0, SIZE) == expected
+
+
+@pytest.mark.parametrize("limit", [4 * SECTOR, 5 * SECTOR], ids=["failed", "short"])
+def test_write_scattered_incomplete_write_raises_and_the_next_call_succeeds(path: Path, limit: int) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    with closing(DirectFile(path)) as volume:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limits[1]))  # Python ignores SIGXFSZ
+        try:
+            with pytest.raises(OSError, match=os.strerror(errno.EFBIG)):
+                volume.write_scattered(TWO)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        volume.write_scattered(TWO)
+        assert [(at, volume.read(at, len(data))) for at, data in TWO] == TWO
+
+
+def test_write_scattered_is_timed_counted_and_no_foreign_write(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, stalls = PendingCalls(), []
+
+    def observed(*arguments: Any) -> bool:
+        stalls.append(calls.stall())
+        return write_concurrently(*arguments)
+
+    monkeypatch.setattr(io_stall, "LIMIT", 0)
+    monkeypatch.setattr(files, "write_concurrently", observed)
+    os.utime(path, ns=(0, 0))  # so that any write changes the modification time
+    with closing(DirectFile(path, calls)) as volume:
+        volume.write_scattered(TWO)
+        volume.sync()
+        assert [stall and stall.name for stall in stalls] == [str(path)]
+        assert volume.writes
+        assert not volume.refresh()
+
+
+def test_write_scattered_many_calls_share_one_queue(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    idle: list[int] = []
+    monkeypatch.setattr(async_write, "_idle", idle)
+    with closing(DirectFile(path)) as volume:
+        volume.write_scattered(TWO)
+        if not idle:
+            pytest.skip("this kernel provides no asynchronous I/O")
+        first = [*idle]
+        monkeypatch.setattr(DirectFile, "write", Mock(side_effect=AssertionError("not concurrent")))
+        volume.write_scattered(TWO)
+    assert idle == first
+
+
+@pytest.mark.parametrize(
+    ("offsets", "lengths"), [([0], [SECTOR + 1]), ([0, 1], [1]), ([0] * (WRITES_MAX + 1), [1] * (WRITES_MAX + 1))]
+)
+def test_write_concurrently_beyond_its_buffers_raises_value_error(offsets: list[int], lengths: list[int]) -> None:
+    with pytest.raises(ValueError, match="offsets"):
+        write_concurrently(-1, bytes(SECTOR), offsets, lengths)
