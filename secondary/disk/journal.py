@@ -9,19 +9,24 @@ Superblocks and batches have digests, so a torn one is ignored and its predecess
 Both are numbered in one sequence. Only batches with a higher number than the superblock are replayed, because older
 ones must not be written to the volumes again.
 
-A batch consists of a header, a table of extents, and their data. Superblocks and batches carry a fingerprint
-(fingerprint.py) by which the next process recognizes the volumes. A batch samples only sectors that it does not write.
+A batch consists of a header, a table of extents, their data, padding, and the digest of all that. The digest is that of
+the replication protocol (csrc/digest.h). Its key is random for each batch, so a guest cannot write data for which a
+torn batch is valid.
+
+Superblocks and batches carry a fingerprint (fingerprint.py) by which the next process recognizes the volumes. A batch
+samples only sectors that it does not write.
 """
 
 from __future__ import annotations
 
-import hashlib
+import os
 import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.superblock import BLOCK, EpochId
 from checkpointd.block.write_set import RUN, Extent, WriteSet
+from checkpointd.native.digest import DIGEST_SIZE, SEED_SIZE, DigestKey
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.util.domain_info import DISKS_MAX
 
@@ -30,10 +35,12 @@ if TYPE_CHECKING:
 
     from checkpointd.wire.frames import BytesLike
 
-_MAGIC: Final = b"ckptjnl3"  # changes with the format, so that batches of another format are ignored
-_DIGEST_SIZE: Final = 32
-# Magic, number, term, epoch, time, extents, total bytes, samples, digest of everything else.
-_HEAD: Final = struct.Struct(f"<8sQQQdQQ{DISKS_MAX * PACKED}s32s")
+# Changes with the format, so that batches of another format are ignored. The superblock's magic must change with it,
+# because the volumes are not consistent without those batches.
+_MAGIC: Final = b"ckptjnl4"
+# Magic, number, term, epoch, time, extents, total bytes, seed of the digest's key, samples.
+_HEAD: Final = struct.Struct(f"<8sQQQdQQ{SEED_SIZE}s{DISKS_MAX * PACKED}s")
+_OVERHEAD: Final = _HEAD.size + DIGEST_SIZE  # bytes of a batch without writes, before its padding
 _EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's index among the sorted names, whether it has data, start, end
 
 
@@ -51,24 +58,26 @@ class Batch:
         """Yield the batch as consecutive block-aligned chunks. `disks` names all disks of the guest."""
         places = {disk: place for place, disk in enumerate(sorted(disks))}
         table = bytearray()
-        data: list[BytesLike] = []
+        data: list[bytes] = []
         for disk, (start, end, content) in self.writes:
             table += _EXTENT.pack(places[disk], content is not None, start, end)
             if content is not None:
                 data.append(content)
-        length = batch_bytes(self.writes.count, self.writes.size)
-        fields = (_MAGIC, self.number, *self.epoch, self.time, self.writes.count, length, self.samples.pack())
-        pieces = [table, *data, bytes(length - _HEAD.size - len(table) - self.writes.size)]
-        return _in_steps([_HEAD.pack(*fields, digest([_HEAD.pack(*fields, b""), *pieces])), *pieces])
+        count, seed = self.writes.count, os.urandom(SEED_SIZE)
+        length = batch_bytes(count, self.writes.size)
+        head = _HEAD.pack(_MAGIC, self.number, *self.epoch, self.time, count, length, seed, self.samples.pack())
+        padding = bytes(length - _OVERHEAD - len(table) - self.writes.size)
+        key, digests = DigestKey(seed), []
+        for chunk in _in_steps([head, table, *data, padding]):
+            digests.append(key.digest(chunk))
+            yield chunk if len(chunk) == RUN else chunk + key.digest(b"".join(digests))
 
     @classmethod
     def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
         """The inverse of render(). Returns None if the batch is torn."""
-        *fields, check = _HEAD.unpack_from(content)
-        blank = _HEAD.pack(*fields, b"")
-        if check != digest([blank, memoryview(content)[_HEAD.size :]]):
+        _, number, term, epoch, time, count, _, seed, samples = _HEAD.unpack_from(content)
+        if not is_intact(content, seed):
             return None
-        _, number, term, epoch, time, count, _, samples = fields
         names = sorted(disks)
         writes = WriteSet()
         at = _HEAD.size + count * _EXTENT.size
@@ -83,12 +92,12 @@ class Batch:
 
 def batch_bytes(count: int, size: int) -> int:
     """Return the size in the journal of a batch that has `count` extents with `size` bytes of data."""
-    return -(-(_HEAD.size + count * _EXTENT.size + size) // BLOCK) * BLOCK
+    return -(-(_OVERHEAD + count * _EXTENT.size + size) // BLOCK) * BLOCK
 
 
 def batch_capacity(area: int) -> int:
     """Return the bytes of extent table and data that a batch can have in an area of `area` bytes."""
-    return area - _HEAD.size
+    return area - _OVERHEAD
 
 
 def length_of(block: bytes, limit: int) -> int:
@@ -97,21 +106,25 @@ def length_of(block: bytes, limit: int) -> int:
     return length if magic == _MAGIC and BLOCK <= length <= limit and length % BLOCK == 0 else 0
 
 
-def digest(pieces: Iterable[BytesLike]) -> bytes:
-    """Return the digest of consecutive pieces. It detects corruption, and is no protection against tampering."""
-    state = hashlib.blake2b(digest_size=_DIGEST_SIZE)
-    for piece in pieces:
-        state.update(piece)
-    return state.digest()
+def is_intact(batch: bytes, seed: bytes) -> bool:
+    """Return whether a batch ends with the digest of the digests of its chunks. This detects corruption, and is no
+    protection against tampering.
+    """
+    key, body = DigestKey(seed), memoryview(batch)[:-DIGEST_SIZE]
+    digests = [key.digest(body[at : at + RUN]) for at in range(0, len(body), RUN)]
+    return batch[-DIGEST_SIZE:] == key.digest(b"".join(digests))
 
 
 def _in_steps(pieces: Iterable[BytesLike]) -> Iterator[bytes]:
-    """Regroup consecutive pieces into chunks of RUN bytes; the last may be shorter."""
-    waiting = bytearray()
+    """Regroup consecutive pieces into chunks of RUN bytes, and a last one that is shorter."""
+    waiting: list[BytesLike] = []
+    free = RUN
     for piece in pieces:
-        waiting += piece
-        while len(waiting) >= RUN:
-            yield bytes(waiting[:RUN])
-            del waiting[:RUN]
-    if waiting:
-        yield bytes(waiting)
+        rest = piece
+        while len(rest) >= free:
+            view = memoryview(rest)
+            yield b"".join([*waiting, view[:free]])
+            waiting, rest, free = [], view[free:], RUN
+        waiting.append(rest)
+        free -= len(rest)
+    yield b"".join(waiting)

@@ -13,12 +13,12 @@ A sector may be logged more than once. The rollback applies the records in rever
 from __future__ import annotations
 
 import errno
+import hashlib
 import struct
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.superblock import BLOCK, UndoEnd
 from checkpointd.block.write_set import RUN, Extent, WriteSet
-from checkpointd.secondary.disk.journal import digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _HEADER: Final = struct.Struct("<QQ")  # extents, bytes of the record
 _EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's index among the sorted names, whether it has data, start, end
+_DIGEST_SIZE: Final = 32  # bytes of UndoEnd.digest
 _RECORD: Final = RUN  # bytes; a record is written once it has this size, which bounds the memory that save() needs
 _RECORD_MAX: Final = 4 * RUN  # bytes; a record grows past _RECORD by one run of writes at most
 # MiB of the disks for which the logged sectors are remembered, so that a guest's repeated writes to the same sectors do
@@ -169,4 +170,6 @@ def _size_of(previous: WriteSet) -> int:
 
 
 def _extended(end: UndoEnd, record: bytes) -> UndoEnd:
-    return UndoEnd(end.length + len(record), digest([end.digest, record]))
+    chain = hashlib.blake2b(end.digest, digest_size=_DIGEST_SIZE)
+    chain.update(record)
+    return UndoEnd(end.length + len(record), chain.digest())

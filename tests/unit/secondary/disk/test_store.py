@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.block import superblock
-from checkpointd.block.superblock import DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.block.superblock import BLOCK, DiskState, EpochId, Superblock, UndoEnd, UndoState
 from checkpointd.block.write_set import RUN, Extent, WriteSet
 from checkpointd.secondary.disk import (
     DirectFile,
@@ -27,6 +27,7 @@ from checkpointd.secondary.disk import (
     make_journal,
 )
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
+from checkpointd.secondary.disk.journal import Batch
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.util.domain_info import DISKS_MAX
 from checkpointd.util.errors import StateError
@@ -111,7 +112,7 @@ def test_planted_missing_sync_is_found(skip_sync: str) -> None:
 
 
 def test_planted_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "digest", lambda _: bytes(32))
+    monkeypatch.setattr(journal, "is_intact", lambda *_: True)
 
     def recovers_wrong_content(seed: int) -> bool:
         try:
@@ -358,6 +359,25 @@ def test_journal_of_other_format_needs_resync(
     store.finish_resync(EpochId(1, 5))
     assert reopened(files).synced == (1, 5)
     assert files["xvda"].read(0, SECTOR) == b"y" * SECTOR, "the old batches do not count"
+
+
+@pytest.mark.parametrize("size", [0, RUN - BLOCK, RUN, 2 * RUN + SECTOR])
+def test_batch_any_damaged_chunk_or_field_is_torn(size: int) -> None:
+    """With RUN - BLOCK bytes of data, the digest ends exactly one chunk."""
+    writes = WriteSet()
+    if size:
+        writes.add("xvda", Extent(SECTOR, SECTOR + size, Random(1).randbytes(size)))
+    chunks = [*Batch(1, EpochId(1, 2), writes, VolumeFingerprint({"xvda": ()})).render(["xvda"])]
+    content = b"".join(chunks)
+    assert len(content) == journal.batch_bytes(writes.count, size)
+    assert not any(len(chunk) % BLOCK for chunk in chunks)
+    parsed = Batch.parse(content, ["xvda"])
+    assert parsed is not None
+    assert [*parsed.writes] == [*writes]
+    for at in (*range(0, 96, 8), *range(RUN - 1, len(content), RUN), *range(RUN, len(content), RUN), -17, -1):
+        damaged = bytearray(content)
+        damaged[at] ^= 1
+        assert Batch.parse(bytes(damaged), ["xvda"]) is None, at
 
 
 def test_superblock_fits_maximum_number_of_disks() -> None:
