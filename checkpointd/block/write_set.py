@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -11,10 +11,11 @@ if TYPE_CHECKING:
 
 RUN: Final = 1 << 20  # the most bytes that runs() joins; larger writes are no faster
 _ZEROS: Final = bytes(RUN)
+_start: Final = itemgetter(0)  # of an Extent; a search with these keys runs no Python code
+_end: Final = itemgetter(1)
 
 
-@dataclass(frozen=True, slots=True)
-class Write:
+class Write(NamedTuple):
     """One write of the guest."""
 
     disk: str  # the guest's name for it, such as xvda
@@ -54,14 +55,17 @@ class WriteSet:
         """Add an extent, which replaces any data that it overlaps."""
         extents = self._disks.setdefault(disk, [])
         first = bisect_right(extents, extent.start, key=_end)
+        if first == len(extents) or extents[first].start >= extent.end:  # the common case: it overlaps nothing
+            extents.insert(first, extent)
+            self.count += 1
+            self.size += len(extent.data or b"")
+            return
         last = bisect_left(extents, extent.end, lo=first, key=_start)
-        new = [extent]
-        if first < last:
-            left, right = extents[first], extents[last - 1]
-            if left.start < extent.start:
-                new.insert(0, left.cut(left.start, extent.start))
-            if right.end > extent.end:
-                new.append(right.cut(extent.end, right.end))
+        new, left, right = [extent], extents[first], extents[last - 1]
+        if left.start < extent.start:
+            new.insert(0, left.cut(left.start, extent.start))
+        if right.end > extent.end:
+            new.append(right.cut(extent.end, right.end))
         self.count += len(new) - (last - first)
         self.size += _size(new) - _size(extents[first:last])
         extents[first:last] = new
@@ -122,14 +126,6 @@ def apply_extents(content: bytearray, offset: int, extents: Iterable[Extent]) ->
     for start, end, data in extents:
         content[start - offset : end - offset] = bytes(end - start) if data is None else data
     return content
-
-
-def _start(extent: Extent) -> int:
-    return extent.start
-
-
-def _end(extent: Extent) -> int:
-    return extent.end
 
 
 def _size(extents: Iterable[Extent]) -> int:

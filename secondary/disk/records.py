@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from checkpointd.wire.frames import UNCHANGED_ENTRY
 
@@ -18,13 +18,9 @@ SECTOR: Final = 512  # bytes; the unit of a guest's writes
 _RECORD: Final = struct.Struct("<IIQQQ")  # disk, flags, offset, length, epoch
 
 
-class WriteRecord(NamedTuple):
-    disk: int  # index in DomainInfo.disks
-    flags: int
-    offset: int  # bytes, as is `length`
-    length: int
-    epoch: int  # in the write log's numbering
-    data: BytesLike | None  # None: zeros
+# The disk's index in DomainInfo.disks, flags, offset and length in bytes, epoch in the write log's numbering, and data
+# (None: zeros). A plain tuple, because creating a named one would take longer than decoding the record.
+WriteRecord: TypeAlias = "tuple[int, int, int, int, int, BytesLike | None]"
 
 
 class UnchangedRegion(NamedTuple):
@@ -51,25 +47,25 @@ def split(payload: BytesLike) -> Iterator[WriteRecord]:
         if not flags & ZEROS:
             data = view[at : at + length]
             at += length
-        yield WriteRecord(disk, flags, offset, length, epoch, data)
+        yield disk, flags, offset, length, epoch, data
 
 
 def fault(payload: BytesLike, disks: Mapping[str, int]) -> str | None:
     """Return the `problem` of a FrameError if a WRITES payload is malformed. `disks`: the size of each disk."""
     sizes = [*disks.values()]
     last = 0
-    for record in split(payload):
-        if record.flags & ~ZEROS:
-            return f"has flags {record.flags:#x}"
-        if record.disk >= len(sizes):
-            return f"names disk {record.disk} of {len(sizes)}"
-        if record.offset % SECTOR or record.length % SECTOR or not record.length:
-            return f"has {record.length} bytes at {record.offset}, which are not aligned to sectors"
-        if record.offset + record.length > sizes[record.disk]:
-            return f"has {record.length} bytes at {record.offset} of a disk of {sizes[record.disk]}"
-        if record.data is not None and not len(record.data) == record.length <= DATA_MAX:
-            return f"has a write of {record.length} bytes with {len(record.data)} bytes of data"
-        if record.epoch < last:
-            return f"has a write of epoch {record.epoch} after one of epoch {last}"
-        last = record.epoch
+    for disk, flags, offset, length, epoch, data in split(payload):
+        if flags & ~ZEROS:
+            return f"has flags {flags:#x}"
+        if disk >= len(sizes):
+            return f"names disk {disk} of {len(sizes)}"
+        if offset % SECTOR or length % SECTOR or not length:
+            return f"has {length} bytes at {offset}, which are not aligned to sectors"
+        if offset + length > sizes[disk]:
+            return f"has {length} bytes at {offset} of a disk of {sizes[disk]}"
+        if data is not None and not len(data) == length <= DATA_MAX:
+            return f"has a write of {length} bytes with {len(data)} bytes of data"
+        if epoch < last:
+            return f"has a write of epoch {epoch} after one of epoch {last}"
+        last = epoch
     return None

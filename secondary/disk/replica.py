@@ -481,16 +481,16 @@ class GuestDisks:
         """Yield the writes of a part. Raises DiskError if one belongs to an epoch that is already committed."""
         names = [*self._disks]
         for frame in frames:
-            for record in split(frame):
-                if record.epoch <= self._closed:
+            for disk, _, offset, length, epoch, data in split(frame):
+                if epoch <= self._closed:
                     raise DiskError(
-                        f"A write to {names[record.disk]} arrived after the epoch that it belongs to. The secondary's "
+                        f"A write to {names[disk]} arrived after the epoch that it belongs to. The secondary's "
                         "disks may be corrupt. Report this as a bug, with the output of `checkpointd diagnose`."
                     )
-                self._seen = max(self._seen, record.epoch)
+                self._seen = max(self._seen, epoch)
                 if self._needs_all_regions:
-                    self._regions.written(record.disk, record.offset, record.length)
-                yield Write(names[record.disk], record.offset, record.length, record.data)
+                    self._regions.written(disk, offset, length)
+                yield Write(names[disk], offset, length, data)
 
     # ------------------------------------------------------------ memory
 

@@ -685,20 +685,19 @@ class DiskStore:
     def _merged(self, writes: Iterable[Write]) -> WriteSet:
         """Validate writes and copy their data, so that their frames can be freed. Raises DiskError."""
         merged = WriteSet()
-        for write in writes:
-            volume = self._volumes.get(write.disk)
-            if volume is None or not 0 <= write.offset < write.offset + write.length <= self.sizes[write.disk]:
+        for disk, offset, length, data in writes:
+            volume, end = self._volumes.get(disk), offset + length
+            if volume is None or not 0 <= offset < end <= self.sizes[disk]:
                 raise DiskError(
-                    f"Bytes {write.offset} to {write.offset + write.length} are outside {write.disk}. The write is "
-                    "rejected. Report this as a bug, with the output of `checkpointd diagnose`."
+                    f"Bytes {offset} to {end} are outside {disk}. The write is rejected. Report this as a bug, with "
+                    "the output of `checkpointd diagnose`."
                 )
-            if write.offset % volume.sector or write.length % volume.sector:
+            if offset % volume.sector or length % volume.sector:
                 raise DiskError(
                     f"{volume.name} has sectors of {volume.sector} bytes, but the guest's disk has smaller ones. Use "
                     "a volume with the same sector size as on the primary (`blockdev --getss`)."
                 )
-            data = None if write.data is None else bytes(write.data)
-            merged.add(write.disk, Extent(write.offset, write.offset + write.length, data))
+            merged.add(disk, Extent(offset, end, None if data is None else bytes(data)))
         return merged
 
 
