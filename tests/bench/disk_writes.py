@@ -1,7 +1,7 @@
 """Measures the secondary's disk path, from received frames to the volume: verify, admit, commit, journal and apply.
 
-All steps run on one thread, so the rates are those of one core. The files are in $TMPDIR, or in memory, where only CPU
-time limits the rate.
+The path is measured by itself on one thread, and in a complete secondary on one core (disk_secondary.py). The files are
+in $TMPDIR, or in memory, where only CPU time limits the rate.
 """
 
 from __future__ import annotations
@@ -13,19 +13,21 @@ import tempfile
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from checkpointd.bench.results import Goal, Measurement, Spread, compare
 from checkpointd.bench.runner import Size
 from checkpointd.block.geometry import allows_direct_io
 from checkpointd.daemon import malloc
 from checkpointd.native import DigestKey
-from checkpointd.native.write_log import FRAME_BYTES
+from checkpointd.primary.disk.resync import BATCH
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import WRITES
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from tests.bench import sink
+from tests.bench.disk_secondary import Cost, Part, Session, payloads
 from tests.support.fakes.disk_writes import written, zeroed
 
 if TYPE_CHECKING:
@@ -33,47 +35,69 @@ if TYPE_CHECKING:
 
     from checkpointd.bench.host_info import HostInfo
 
-TEXT = "the secondary's path from frames of disk writes to the volume, compared with plain writes"
+TEXT = "the secondary's disk path: scattered writes and a first copy, compared with plain writes and CURVE alone"
 
-# (MiB of the disk, writes in an epoch, rounds). 4,000 writes are an epoch of 100 ms at the rate of RATE.
-SIZES = {Size.SMALL: (4, 200, 2), Size.FULL: (512, 4_000, 20)}
+# (MiB of the disk, bytes of --disk-journal, writes in an epoch, epochs, rounds of the complete secondary). The full
+# size has the default journal, and epochs of 100 ms at the rate of RATE.
+SIZES = {Size.SMALL: (BATCH, 4 << 20, 200, 2, 1), Size.FULL: (512, 256 << 20, 4_000, 20, 3)}
 BLOCK = 4096  # bytes of one write
-AREA = 256 << 20  # bytes; the default of --disk-journal
+PIECE = 256 << 10  # bytes of one record of a first copy
 RATE = Goal(40.0, least=True)  # thousand writes a second
+SHARE = Goal(0.8, least=True)  # of the rate of CURVE alone
 IN_MEMORY = Path("/dev/shm")
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 
 
-class Cost(NamedTuple):
-    """What one call has taken, in s."""
-
-    elapsed: float
-    cpu: float  # of this process, including the kernel's share
-
-
 def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
-    mib, count, rounds = SIZES[size]
+    mib, area, count, epochs, rounds = SIZES[size]
     malloc.retain_freed_memory()  # as the secondary does
     choose = random.Random(1)
+    offsets = [[block * BLOCK for block in choose.sample(range((mib << 20) // BLOCK), count)] for _ in range(epochs)]
+    data = choose.randbytes(PIECE)
     for where, parent in (("in memory", IN_MEMORY), ("on disk", None)):
         ours, plain = [], []
-        with tempfile.TemporaryDirectory(dir=parent) as directory, _Disk(Path(directory), mib << 20) as disk:
-            for _ in range(rounds):
-                offsets = [block * BLOCK for block in choose.sample(range((mib << 20) // BLOCK), count)]
-                ours.append(disk.replicate(offsets, choose.randbytes(BLOCK)))
-                plain.append(disk.write_plainly(offsets))
-        what = f"scattered 4 KiB writes, {where}"
-        rates, baseline = ([count / cost.elapsed / 1e3 for cost in costs] for costs in (ours, plain))
-        yield compare(what, "k/s", rates, "pwrite", baseline)
-        yield Measurement(f"{what}, by itself", "k/s", Spread.of(rates), goal=RATE)
+        with tempfile.TemporaryDirectory(dir=parent) as directory, _Disk(Path(directory), mib << 20, area) as disk:
+            for each in offsets:
+                ours.append(disk.replicate(each, data[:BLOCK]))
+                plain.append(disk.write_plainly(each))
+        rates, baseline = ([count / cost.elapsed for cost in costs] for costs in (ours, plain))
+        yield compare(f"scattered 4 KiB writes, {where}", "k/s", rates, "pwrite", baseline, scale=1e-3)
         spent, baseline = ([cost.cpu / count for cost in costs] for costs in (ours, plain))
         yield compare(f"CPU time per write, {where}", "µs", spent, "pwrite", baseline, scale=1e6)
+    yield from _complete(mib, area, offsets, data, rounds)
+
+
+def _complete(mib: int, area: int, offsets: list[list[int]], data: bytes, rounds: int) -> Iterator[Measurement]:
+    """Measure a complete secondary: the first copy of a disk, and then one epoch for each list of `offsets`."""
+    size, step, count = mib << 20, BATCH << 20, sum(map(len, offsets))
+    parts = [
+        Part.of(1, number, [written(0, at + more, data) for more in range(0, step, PIECE)], final=at + step == size)
+        for number, at in enumerate(range(0, size, step))
+    ]
+    epochs = [
+        Part.of(epoch, 0, [written(0, at, data[:BLOCK], epoch) for at in each], final=True)
+        for epoch, each in enumerate(offsets, 2)
+    ]
+    copies, writes, curve = [], [], []
+    for _ in range(rounds):
+        with tempfile.TemporaryDirectory() as directory, Session(Path(directory), size, area) as session:
+            copies.append(session.copy(parts))
+            writes.append(session.replicate(epochs))
+        curve.append(sink.rate("curve", size))
+    what = "complete secondary on one core"
+    yield Measurement(
+        f"{what}: scattered 4 KiB writes", "k/s", Spread.of([count / cost.elapsed / 1e3 for cost in writes]), goal=RATE
+    )
+    yield Measurement(f"{what}: CPU time per write", "µs", Spread.of([cost.cpu / count * 1e6 for cost in writes]))
+    rates = [size / cost.elapsed for cost in copies]
+    yield compare(f"{what}: first copy of {mib} MiB", "GB/s", rates, "CURVE alone", curve, SHARE, scale=1e-9)
+    yield Measurement(f"{what}: CPU time per copied byte", "ns", Spread.of([cost.cpu / size * 1e9 for cost in copies]))
 
 
 class _Disk(Closing):
     """A guest's only disk on the secondary, after a full sync. Its volume is allocated, like a block device."""
 
-    def __init__(self, directory: Path, size: int) -> None:
+    def __init__(self, directory: Path, size: int, area: int) -> None:
         self._volume, self._log = directory / "volume", directory / "log"
         self._info = DomainInfo(UUID, 4, "bench", 1, 1, "bench", HostIdentity("boot", 1, 1), disks={"xvda": size})
         self._key = DigestKey(bytes(32))
@@ -82,7 +106,7 @@ class _Disk(Closing):
         os.truncate(self._volume, size)
         self._log.touch()
         with ExitStack() as undo:
-            self._disks = GuestDisks(UUID, directory, AREA, Budget(4 * AREA), lambda _: self._paths, undo_limit=0)
+            self._disks = GuestDisks(UUID, directory, area, Budget(2 * area), lambda _: self._paths, undo_limit=0)
             undo.callback(self._disks.close)
             self._disks.begin(self._info, 1, self._epoch)
             self._disks.admit(self._epoch, [zeroed(0, 0, size)], final=True, no_replica=True)
@@ -96,9 +120,7 @@ class _Disk(Closing):
     def replicate(self, offsets: Sequence[int], block: bytes) -> Cost:
         """Take one epoch, which writes `block` to each offset, from its frames to stable storage."""
         self._epoch += 1
-        records = [written(0, offset, block, self._epoch) for offset in offsets]
-        step = FRAME_BYTES // len(records[0])
-        frames = [memoryview(b"".join(records[at : at + step])) for at in range(0, len(records), step)]
+        frames = payloads([written(0, offset, block, self._epoch) for offset in offsets])
 
         def receive() -> None:
             for frame in frames:
