@@ -108,21 +108,22 @@ class DirectFile:
             raise
 
     def read(self, offset: int, length: int) -> bytes:
-        found = bytearray()
+        pieces, done = [], 0
         with self._reading:
             if self._fd < 0:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
             if not self._direct:  # a scrub must read the disk, not a cached copy
                 os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
-            while len(found) < length:
-                step = min(STEP, length - len(found))
+            while done < length:
+                step = min(STEP, length - done)
                 # Released here, because a traceback could otherwise keep the buffer from being closed.
                 with self._calls.timing(self.name), self._view[STEP : STEP + step] as piece:
-                    got = os.preadv(self._fd, [piece], offset + len(found))
-                    found += piece[:got]
+                    got = os.preadv(self._fd, [piece], offset + done)
                 if not got:
-                    raise OSError(errno.EIO, f"ends at byte {offset + len(found)}")
-        return bytes(found)
+                    raise OSError(errno.EIO, f"ends at byte {offset + done}")
+                pieces.append(self._buffer[STEP : STEP + got])
+                done += got
+        return b"".join(pieces)  # does not copy a single piece
 
     def write(self, offset: int, data: BytesLike) -> None:
         self._will_write()
