@@ -1,18 +1,22 @@
-"""Merges overlapping disk writes, so that each byte is written once and the last write wins. Pure."""
+"""Merges overlapping disk writes, so that each byte is written once and the last write wins. No I/O."""
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from operator import itemgetter
+import struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from checkpointd.native.async_write import WRITES_MAX
+from checkpointd.native.extents import ExtentList
 
-RUN: Final = 1 << 20  # the most bytes that runs() joins; larger writes are no faster
-_ZEROS: Final = bytes(RUN)
-_start: Final = itemgetter(0)  # of an Extent; a search with these keys runs no Python code
-_end: Final = itemgetter(1)
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from checkpointd.native.extents import Runs
+
+RUN: Final = 1 << 20  # the most bytes that are written at once; larger writes are no faster
+# An entry of table(), which is a struct ck_extent_entry: the disk's index, whether it has data, start, end.
+ENTRY: Final = struct.Struct("<HH4xQQ")
+_NONE: Final = ExtentList()  # of a disk without writes; never changed
 
 
 class Write(NamedTuple):
@@ -38,87 +42,113 @@ class Extent(NamedTuple):
 
 
 class WriteSet:
-    """The combined result of a sequence of writes to a guest's disks. Where they overlap, the last one wins."""
+    """The combined result of a sequence of writes to a guest's disks. Where they overlap, the last one wins.
 
-    def __init__(self) -> None:
+    The extents are kept in C, and only the methods that yield or return single ones create an object for each. No
+    thread may use a set while another changes it, except to read `count` and `size`.
+    """
+
+    def __init__(self, writes: Iterable[Write] = ()) -> None:
+        """Start with a copy of these writes. Raises ValueError if one is empty or has data of another length."""
         self.count = 0  # extents
         self.size = 0  # bytes of data; zeros take none
-        self._disks: dict[str, list[Extent]] = {}  # sorted and non-overlapping
+        self._disks: dict[str, ExtentList] = {}
+        for disk, offset, length, data in writes:
+            self._to_change(disk).add(offset, offset + length, data)
+            self._recount()
 
     def __iter__(self) -> Iterator[tuple[str, Extent]]:
-        """Yield each disk's extents, in order."""
+        """Yield a copy of each disk's extents, in order."""
         for disk, extents in self._disks.items():
-            for extent in extents:
-                yield disk, extent
+            for index in range(len(extents)):
+                yield disk, Extent(*extents.get(index))
+
+    # ------------------------------------------------------------ changes
 
     def add(self, disk: str, extent: Extent) -> None:
         """Add an extent, which replaces any data that it overlaps."""
-        extents = self._disks.setdefault(disk, [])
-        first = bisect_right(extents, extent.start, key=_end)
-        if first == len(extents) or extents[first].start >= extent.end:  # the common case: it overlaps nothing
-            extents.insert(first, extent)
-            self.count += 1
-            self.size += len(extent.data or b"")
-            return
-        last = bisect_left(extents, extent.end, lo=first, key=_start)
-        new, left, right = [extent], extents[first], extents[last - 1]
-        if left.start < extent.start:
-            new.insert(0, left.cut(left.start, extent.start))
-        if right.end > extent.end:
-            new.append(right.cut(extent.end, right.end))
-        self.count += len(new) - (last - first)
-        self.size += _size(new) - _size(extents[first:last])
-        extents[first:last] = new
+        self._to_change(disk).add(*extent)
+        self._recount()
+
+    def add_records(self, disk: str, number: int, records: bytes | bytearray | memoryview) -> tuple[int, int] | None:
+        """Add the writes in a WRITES payload that name disk `number`. See ExtentList.add_records()."""
+        epochs = self._to_change(disk).add_records(number, records)
+        self._recount()
+        return epochs
+
+    def update(self, later: WriteSet) -> None:
+        """Add later writes, which replace any data that they overlap."""
+        for disk, extents in later._disks.items():
+            self._to_change(disk).update(extents)
+        self._recount()
+
+    def _to_change(self, disk: str) -> ExtentList:
+        if disk not in self._disks:
+            self._disks[disk] = ExtentList()
+        return self._disks[disk]
+
+    def _recount(self) -> None:
+        self.count = sum(map(len, self._disks.values()))
+        self.size = sum(extents.size for extents in self._disks.values())
+
+    # ------------------------------------------------------------ single extents
+
+    def spans(self) -> Iterator[tuple[str, int, int]]:
+        """Yield disk, start and end of each extent, without copying any data."""
+        for disk, extents in self._disks.items():
+            for _, _, start, end in ENTRY.iter_unpack(extents.table(0)):
+                yield disk, start, end
 
     def backwards(self, disk: str) -> Iterator[Extent]:
-        """Yield one disk's extents, the last one first."""
-        return reversed(self._disks.get(disk, []))
+        """Yield a copy of one disk's extents, the last one first."""
+        extents = self._disks.get(disk, _NONE)
+        return (Extent(*extents.get(index)) for index in reversed(range(len(extents))))
 
     def touches(self, disk: str, start: int, end: int) -> bool:
         """Return whether any write overlaps this range of a disk."""
-        extents = self._disks.get(disk, [])
-        return bisect_right(extents, start, key=_end) < bisect_left(extents, end, key=_start)
+        return bool(self._disks.get(disk, _NONE).overlapping(start, end))
 
     def within(self, disk: str, start: int, end: int) -> list[Extent]:
         """Return the parts of the writes that are in this range of a disk."""
-        extents = self._disks.get(disk, [])
-        found = extents[bisect_right(extents, start, key=_end) : bisect_left(extents, end, key=_start)]
-        return [extent.cut(max(extent.start, start), min(extent.end, end)) for extent in found]
+        extents = self._disks.get(disk, _NONE)
+        return [Extent(*extents.get(index, start, end)) for index in extents.overlapping(start, end)]
 
     def overlaid(self, disk: str, content: bytes) -> bytearray:
         """Return the head of a disk after these writes. `content`: the same bytes before them."""
         return apply_extents(bytearray(content), 0, self.within(disk, 0, len(content)))
 
-    def update(self, later: WriteSet) -> None:
-        """Add later writes, which replace any data that they overlap."""
-        if not self.count:  # the common case
-            self.count, self.size = later.count, later.size
-            self._disks = {disk: [*extents] for disk, extents in later._disks.items()}
-            return
-        for disk, extent in later:
-            self.add(disk, extent)
+    # ------------------------------------------------------------ all extents
 
-    def runs(self) -> Iterator[tuple[str, int, bytes | bytearray | memoryview]]:
-        """Yield the runs_of() all disks, as disk, offset and data."""
-        for disk in self._disks:
-            for offset, data in self.runs_of(disk):
-                yield disk, offset, data
+    def last_extents(self) -> dict[str, Extent]:
+        """Return the last extent of each disk that has writes."""
+        return {disk: next(self.backwards(disk)) for disk, extents in self._disks.items() if len(extents)}
 
-    def runs_of(self, disk: str) -> Iterator[tuple[int, bytes]]:
-        """Yield one disk's writes as offset and data, in ascending order. Adjacent extents are joined, because up to
-        some size a write takes the same time regardless of its length.
+    def is_aligned(self, disk: str, sector: int) -> bool:
+        """Return whether the writes to a disk consist of whole sectors of this size."""
+        return self._disks.get(disk, _NONE).is_aligned(sector)
+
+    def serialize(self, disks: Sequence[str]) -> Iterator[bytes | memoryview]:
+        """Yield consecutive pieces of an ENTRY for each extent, followed by their data. An entry names its disk by the
+        index in `disks`. Raises ValueError if one is missing there.
         """
-        joined: list[bytes | bytearray | memoryview] = []
-        start = end = 0
-        for at, data in _pieces(self._disks.get(disk, [])):
-            if at != end or end - start + len(data) > RUN:
-                if joined:
-                    yield start, b"".join(joined)
-                joined, start = [], at
-            joined.append(data)
-            end = at + len(data)
-        if joined:
-            yield start, b"".join(joined)
+        for disk, extents in self._disks.items():
+            yield extents.table(disks.index(disk))
+        for extents in self._disks.values():
+            for runs in extents.gather(RUN, WRITES_MAX, zeros=False):
+                yield runs.data
+
+    def grouped(self, disk: str) -> Iterator[Runs]:
+        """Yield one disk's writes in ascending order, at most RUN bytes in WRITES_MAX ranges at a time. Adjacent
+        extents are joined, because up to some size a write takes the same time regardless of its length.
+        """
+        return self._disks.get(disk, _NONE).gather(RUN, WRITES_MAX, zeros=True)
+
+    def runs(self) -> Iterator[tuple[str, int, memoryview]]:
+        """Yield the ranges of grouped() one by one, for all disks, as disk, offset and data."""
+        for disk in self._disks:
+            for runs in self.grouped(disk):
+                for offset, data in runs.each():
+                    yield disk, offset, data
 
 
 def apply_extents(content: bytearray, offset: int, extents: Iterable[Extent]) -> bytearray:
@@ -126,17 +156,3 @@ def apply_extents(content: bytearray, offset: int, extents: Iterable[Extent]) ->
     for start, end, data in extents:
         content[start - offset : end - offset] = bytes(end - start) if data is None else data
     return content
-
-
-def _size(extents: Iterable[Extent]) -> int:
-    return sum(len(extent.data) for extent in extents if extent.data is not None)
-
-
-def _pieces(extents: list[Extent]) -> Iterator[tuple[int, bytes | bytearray | memoryview]]:
-    """Yield extents as offset and data. A long run of zeros is split into pieces that share one buffer."""
-    for start, end, data in extents:
-        if data is not None:
-            yield start, data
-            continue
-        for at in range(start, end, RUN):
-            yield at, memoryview(_ZEROS)[: min(RUN, end - at)]

@@ -13,8 +13,8 @@
 
 /* Write `count` consecutive pieces of `data`, of `lengths` bytes, to `offsets` of `fd`. They complete in any order.
  *
- * `*context` is the kernel's queue, which one thread at a time may use. If it is 0, one is created. After an error it is
- * destroyed and 0 again.
+ * `*context` is the kernel's queue, which one thread at a time may use. If it is 0, one is created. After an error it
+ * is destroyed and 0 again.
  *
  * Returns 0, or a negative errno; -EIO for a short write. Any of the pieces may have been written then. No write is in
  * flight after the return. */

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
 
-    from checkpointd.block.write_set import Write, WriteSet
+    from checkpointd.block.write_set import WriteSet
     from checkpointd.secondary.disk.store import DiskStore
 
 log = logging.getLogger(__name__)
@@ -156,16 +156,15 @@ class Baselines:
                     self._dirty[disk] = bytearray(resized(baseline.dirty, region_count(size)))
         self.will_write(store.admitted)
 
-    def will_write(self, writes: Iterable[Write]) -> None:
-        """Mark the regions of a resync as dirty, before they are written. Raises DiskFailedError."""
+    def will_write(self, spans: Iterable[tuple[str, int, int]]) -> None:
+        """Mark the regions of a resync's WriteSet.spans() as dirty, before they are written. Raises DiskFailedError."""
         changed = set()
-        for write in writes:
-            dirty = self._dirty.get(write.disk, bytearray())
-            last = min(len(dirty), region_count(write.offset + write.length))
-            for region in range(write.offset // REGION_BYTES, last):
+        for disk, start, end in spans:
+            dirty = self._dirty.get(disk, bytearray())
+            for region in range(start // REGION_BYTES, min(len(dirty), region_count(end))):
                 if not dirty[region]:
                     dirty[region] = 1
-                    changed.add(write.disk)
+                    changed.add(disk)
         with self._errors():
             for disk in changed:
                 self._log(disk).mark(bytes(self._dirty[disk]))
@@ -177,7 +176,7 @@ class Baselines:
         old = self._stored
         dirty = {disk: bytearray(old.merged(store.synced, disk, size)) for disk, size in self._sizes.items()}
         for layer in layers:
-            for disk, (start, end, _) in layer:
+            for disk, start, end in layer.spans():
                 first, last = start // REGION_BYTES, region_count(end)
                 dirty[disk][first:last] = b"\1" * (last - first)
         merge = _Merge(store.synced, checkpoint, {disk: bytes(bitmap) for disk, bitmap in dirty.items()})

@@ -25,8 +25,7 @@ from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
+    from checkpointd.native.extents import Runs
     from checkpointd.wire.frames import BytesLike
 
 STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
@@ -46,8 +45,8 @@ class File(Protocol):
         ...
 
     def write(self, offset: int, data: BytesLike) -> None: ...
-    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
-        """Write each data at its offset, in any order. They must not overlap. After an error, any may be written."""
+    def write_scattered(self, runs: Runs) -> None:
+        """Write several ranges, in any order. After an error, any of them may be written."""
         ...
 
     def sync(self) -> None:
@@ -135,28 +134,14 @@ class DirectFile:
                 with self._calls.timing(self.name):
                     done += os.pwritev(self._fd, [self._view[done:step]], offset + at + done)
 
-    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
-        group: list[tuple[int, BytesLike]] = []
-        size = 0
-        for write in writes:
-            length = len(write[1])
-            if len(group) == WRITES_MAX or size + length > STEP:
-                self._write_group(group)
-                group, size = [], 0
-            group.append(write)
-            size += length
-        self._write_group(group)
-
-    def _write_group(self, writes: Sequence[tuple[int, BytesLike]]) -> None:
-        """Submit writes together. If there are several, they must fit the buffer."""
-        if len(writes) > 1:
+    def write_scattered(self, runs: Runs) -> None:
+        if 1 < len(runs.offsets) <= WRITES_MAX and len(runs.data) <= STEP:
             self._will_write()
-            self._buffer.seek(0)
-            lengths = [self._buffer.write(data) for _, data in writes]
+            self._view[: len(runs.data)] = runs.data
             with self._calls.timing(self.name):
-                if write_concurrently(self._fd, self._buffer, [offset for offset, _ in writes], lengths):
+                if write_concurrently(self._fd, self._buffer, runs.offsets, runs.lengths):
                     return
-        for offset, data in writes:  # this also completes short writes, and raises the error of a failed one
+        for offset, data in runs.each():  # this also completes short writes, and raises the error of a failed one
             self.write(offset, data)
 
     def _will_write(self) -> None:

@@ -9,9 +9,9 @@ Superblocks and batches have digests, so a torn one is ignored and its predecess
 Both are numbered in one sequence. Only batches with a higher number than the superblock are replayed, because older
 ones must not be written to the volumes again.
 
-A batch consists of a header, a table of extents, their data, padding, and the digest of all that. The digest is that of
-the replication protocol (csrc/digest.h). Its key is random for each batch, so a guest cannot write data for which a
-torn batch is valid.
+A batch consists of a header, a table of extents, their data, padding, and the digest of all that. The table names each
+disk by its index among the sorted names. The digest is that of the replication protocol (csrc/digest.h). Its key is
+random for each batch, so a guest cannot write data for which a torn batch is valid.
 
 Superblocks and batches carry a fingerprint (fingerprint.py) by which the next process recognizes the volumes. A batch
 samples only sectors that it does not write.
@@ -22,10 +22,11 @@ from __future__ import annotations
 import os
 import struct
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.superblock import BLOCK, EpochId
-from checkpointd.block.write_set import RUN, Extent, WriteSet
+from checkpointd.block.write_set import ENTRY, RUN, Extent, WriteSet
 from checkpointd.native.digest import DIGEST_SIZE, SEED_SIZE, DigestKey
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.util.domain_info import DISKS_MAX
@@ -41,7 +42,6 @@ _MAGIC: Final = b"ckptjnl4"
 # Magic, number, term, epoch, time, extents, total bytes, seed of the digest's key, samples.
 _HEAD: Final = struct.Struct(f"<8sQQQdQQ{SEED_SIZE}s{DISKS_MAX * PACKED}s")
 _OVERHEAD: Final = _HEAD.size + DIGEST_SIZE  # bytes of a batch without writes, before its padding
-_EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's index among the sorted names, whether it has data, start, end
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,19 +56,12 @@ class Batch:
 
     def render(self, disks: Iterable[str]) -> Iterator[bytes]:
         """Yield the batch as consecutive block-aligned chunks. `disks` names all disks of the guest."""
-        places = {disk: place for place, disk in enumerate(sorted(disks))}
-        table = bytearray()
-        data: list[bytes] = []
-        for disk, (start, end, content) in self.writes:
-            table += _EXTENT.pack(places[disk], content is not None, start, end)
-            if content is not None:
-                data.append(content)
         count, seed = self.writes.count, os.urandom(SEED_SIZE)
         length = batch_bytes(count, self.writes.size)
         head = _HEAD.pack(_MAGIC, self.number, *self.epoch, self.time, count, length, seed, self.samples.pack())
-        padding = bytes(length - _OVERHEAD - len(table) - self.writes.size)
+        padding = bytes(length - _OVERHEAD - count * ENTRY.size - self.writes.size)
         key, digests = DigestKey(seed), []
-        for chunk in _in_steps([head, table, *data, padding]):
+        for chunk in _in_steps(chain([head], self.writes.serialize(sorted(disks)), [padding])):
             digests.append(key.digest(chunk))
             yield chunk if len(chunk) == RUN else chunk + key.digest(b"".join(digests))
 
@@ -80,8 +73,8 @@ class Batch:
             return None
         names = sorted(disks)
         writes = WriteSet()
-        at = _HEAD.size + count * _EXTENT.size
-        for place, has_data, start, end in _EXTENT.iter_unpack(memoryview(content)[_HEAD.size : at]):
+        at = _HEAD.size + count * ENTRY.size
+        for place, has_data, start, end in ENTRY.iter_unpack(memoryview(content)[_HEAD.size : at]):
             data = None
             if has_data:
                 data = content[at : at + end - start]
@@ -92,7 +85,7 @@ class Batch:
 
 def batch_bytes(count: int, size: int) -> int:
     """Return the size in the journal of a batch that has `count` extents with `size` bytes of data."""
-    return -(-(_OVERHEAD + count * _EXTENT.size + size) // BLOCK) * BLOCK
+    return -(-(_OVERHEAD + count * ENTRY.size + size) // BLOCK) * BLOCK
 
 
 def batch_capacity(area: int) -> int:

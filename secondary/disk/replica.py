@@ -17,11 +17,10 @@ from typing import TYPE_CHECKING
 
 from checkpointd.block.io_stall import PendingCalls
 from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
-from checkpointd.block.write_set import Write
+from checkpointd.block.write_set import WriteSet
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import UndoFile, make_journal, open_exclusively
-from checkpointd.secondary.disk.records import split
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.store import (
     RESYNC_BUFFER,
@@ -41,12 +40,11 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
     from checkpointd.block.io_stall import Stall
     from checkpointd.block.overlay import DiskOverlay
-    from checkpointd.block.write_set import WriteSet
     from checkpointd.secondary.disk.files import DirectFile
     from checkpointd.secondary.disk.records import UnchangedRegion
     from checkpointd.secondary.receive.budget import Budget
@@ -445,17 +443,17 @@ class GuestDisks:
                 "recurs, increase --receive-buffer."
             )
         try:
-            writes = [*self._writes(frames)]
+            writes = self._writes(frames)
             if store.state is DiskState.CONSISTENT:
                 store.sync()
                 self._baselines.will_resync(store, self._paths)
             if store.state is not DiskState.INCONSISTENT:
                 store.begin_resync(self._committed_point)
-            self._baselines.will_write(writes)
+            self._baselines.will_write(writes.spans())
             store.queue_resync(writes, self._point)
             if not reserved:
                 store.sync()  # now, because these writes may not wait in memory
-            self._resync_bytes += sum(write.length for write in writes)
+            self._resync_bytes += sum(end - start for _, start, end in writes.spans())
             if final and not self._resync_complete:
                 size = sum(self._disks.values())
                 raise DiskError(
@@ -477,20 +475,25 @@ class GuestDisks:
         """Whether the session's resync has covered every region that it must."""
         return not (self._needs_all_regions and self._regions.missing_bytes)
 
-    def _writes(self, frames: Sequence[BytesLike]) -> Iterator[Write]:
-        """Yield the writes of a part. Raises DiskError if one belongs to an epoch that is already committed."""
-        names = [*self._disks]
+    def _writes(self, frames: Sequence[BytesLike]) -> WriteSet:
+        """Return a copy of the writes of a part's verified frames, so that these can be freed. Raises DiskError if one
+        belongs to an epoch that is already committed.
+        """
+        writes, numbers = WriteSet(), {disk: number for number, disk in enumerate(self._disks)}
         for frame in frames:
-            for disk, _, offset, length, epoch, data in split(frame):
-                if epoch <= self._closed:
+            for disk, number in numbers.items():
+                if (epochs := writes.add_records(disk, number, frame)) is None:
+                    continue
+                if epochs[0] <= self._closed:
                     raise DiskError(
-                        f"A write to {names[disk]} arrived after the epoch that it belongs to. The secondary's "
-                        "disks may be corrupt. Report this as a bug, with the output of `checkpointd diagnose`."
+                        f"A write to {disk} arrived after the epoch that it belongs to. The secondary's disks may be "
+                        "corrupt. Report this as a bug, with the output of `checkpointd diagnose`."
                     )
-                self._seen = max(self._seen, epoch)
-                if self._needs_all_regions:
-                    self._regions.written(disk, offset, length)
-                yield Write(names[disk], offset, length, data)
+                self._seen = max(self._seen, epochs[1])
+        if self._needs_all_regions:
+            for disk, start, end in writes.spans():
+                self._regions.written(numbers[disk], start, end - start)
+        return writes
 
     # ------------------------------------------------------------ memory
 

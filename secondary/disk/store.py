@@ -26,13 +26,14 @@ import threading
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.block.geometry import Geometry
 from checkpointd.block.overlay import DiskOverlay
 from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, EpochId, Superblock, UndoEnd, UndoState
-from checkpointd.block.write_set import Extent, Write, WriteSet, apply_extents
+from checkpointd.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import Sentinels, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity, length_of
@@ -43,7 +44,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.resync_state import ResumePoint
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from checkpointd.secondary.disk.files import File, LogFile
 
@@ -167,10 +168,10 @@ class DiskStore:
         return self._committed.count > 0 or self._resync_writing > 0 or self._batch is not None
 
     @property
-    def admitted(self) -> list[Write]:
-        """The writes that were admitted and are not committed."""
+    def admitted(self) -> list[tuple[str, int, int]]:
+        """The WriteSet.spans() of the writes that were admitted and are not committed."""
         with self._memory:
-            return [Write(disk, start, end - start, data) for disk, (start, end, data) in self._admitted]
+            return [*self._admitted.spans()]
 
     @property
     def undo_bytes(self) -> int:
@@ -185,14 +186,14 @@ class DiskStore:
             count, size = sum(writes.count for writes in waiting), sum(writes.size for writes in waiting)
         return batch_bytes(count, size) / self._area if count else 0.0
 
-    def admit(self, writes: Iterable[Write]) -> None:
+    def admit(self, new: WriteSet) -> None:
         """Accept writes of an epoch before it is acknowledged, so that its commit cannot fail. An epoch may arrive in
         parts. If it is aborted, its admitted writes become part of the next one.
 
         Raises JournalFullError, TooLargeError, or DiskError for a write outside its disk. Nothing is admitted then.
         """
         self._require_state(DiskState.CONSISTENT)
-        new = self._merged(writes)
+        self._require_valid(new)
         with self._memory:
             # An extent in the middle of another one splits it, which adds two extents.
             count, size = self._admitted.count + 2 * new.count, self._admitted.size + new.size
@@ -401,15 +402,15 @@ class DiskStore:
             self._store_resync_state(point, WriteSet())
             self.mismatch = None
 
-    def queue_resync(self, writes: Iterable[Write], point: ResumePoint | None = None) -> None:
+    def queue_resync(self, new: WriteSet, point: ResumePoint | None = None) -> None:
         """Queue writes of the resync. sync() and finish_resync() write them together, which is faster for scattered
         writes. `point` holds once all earlier writes are on the volumes. Raises JournalFullError: sync first.
         """
         self._require_state(DiskState.INCONSISTENT)
-        new = self._merged(writes)
+        self._require_valid(new)
         if not new.count and point is None:
             return  # the previous point still holds
-        length = sum(extent.end - extent.start for _, extent in new)
+        length = sum(end - start for _, start, end in new.spans())
         with self._memory:
             if self._resync_queued and self._resync_queued + length > min(self._area, RESYNC_BUFFER):
                 raise JournalFullError(
@@ -659,11 +660,13 @@ class DiskStore:
     def _write_volumes(self, writes: WriteSet) -> None:
         self._sentinels.drop(writes)
         for disk, volume in self._volumes.items():
-            runs = writes.runs_of(disk)
-            if first := next(runs, None):
-                with _errors_of(volume):
-                    volume.write(*first)  # separately, so that a crash at the failpoint leaves a mixture
-                    failpoints.point("disk.mid-apply")
+            groups = writes.grouped(disk)
+            if (first := next(groups, None)) is None:
+                continue
+            with _errors_of(volume):
+                volume.write(*next(first.each()))  # separately, so that a crash at the failpoint leaves a mixture
+                failpoints.point("disk.mid-apply")
+                for runs in chain([first.without_first()], groups):
                     volume.write_scattered(runs)
 
     def _sync_volumes(self) -> None:
@@ -682,23 +685,20 @@ class DiskStore:
                 "status`. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
             )
 
-    def _merged(self, writes: Iterable[Write]) -> WriteSet:
-        """Validate writes and copy their data, so that their frames can be freed. Raises DiskError."""
-        merged = WriteSet()
-        for disk, offset, length, data in writes:
-            volume, end = self._volumes.get(disk), offset + length
-            if volume is None or not 0 <= offset < end <= self.sizes[disk]:
+    def _require_valid(self, writes: WriteSet) -> None:
+        """Raise DiskError unless all writes are whole sectors within their disks."""
+        for disk, (start, end, _) in writes.last_extents().items():
+            volume = self._volumes.get(disk)
+            if volume is None or end > self.sizes[disk]:
                 raise DiskError(
-                    f"Bytes {offset} to {end} are outside {disk}. The write is rejected. Report this as a bug, with "
+                    f"Bytes {start} to {end} are outside {disk}. The write is rejected. Report this as a bug, with "
                     "the output of `checkpointd diagnose`."
                 )
-            if offset % volume.sector or length % volume.sector:
+            if not writes.is_aligned(disk, volume.sector):
                 raise DiskError(
                     f"{volume.name} has sectors of {volume.sector} bytes, but the guest's disk has smaller ones. Use "
                     "a volume with the same sector size as on the primary (`blockdev --getss`)."
                 )
-            merged.add(disk, Extent(offset, end, None if data is None else bytes(data)))
-        return merged
 
 
 class StoredDiskState(NamedTuple):

@@ -18,7 +18,7 @@ import struct
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.superblock import BLOCK, UndoEnd
-from checkpointd.block.write_set import RUN, Extent, WriteSet
+from checkpointd.block.write_set import ENTRY, RUN, Extent, WriteSet
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from checkpointd.wire.frames import BytesLike
 
 _HEADER: Final = struct.Struct("<QQ")  # extents, bytes of the record
-_EXTENT: Final = struct.Struct("<HH4xQQ")  # the disk's index among the sorted names, whether it has data, start, end
 _DIGEST_SIZE: Final = 32  # bytes of UndoEnd.digest
 _RECORD: Final = RUN  # bytes; a record is written once it has this size, which bounds the memory that save() needs
 _RECORD_MAX: Final = 4 * RUN  # bytes; a record grows past _RECORD by one run of writes at most
@@ -136,9 +135,7 @@ class UndoLog:
         length = -(-_size_of(previous) // BLOCK) * BLOCK
         if end.length + length > self.file.limit:
             raise UndoLostError("the undo log has reached its limit (disk-undo-log)")
-        table = [_EXTENT.pack(self._disks.index(disk), data is not None, *span) for disk, (*span, data) in previous]
-        content = [extent.data for _, extent in previous if extent.data is not None]
-        record = b"".join([_HEADER.pack(previous.count, length), *table, *content]).ljust(length, b"\0")
+        record = b"".join([_HEADER.pack(previous.count, length), *previous.serialize(self._disks)]).ljust(length, b"\0")
         try:
             self.file.write(end.length, record)
         except OSError as error:
@@ -156,9 +153,9 @@ class UndoLog:
 
     def _parse(self, record: bytes) -> WriteSet:
         count, _ = _HEADER.unpack_from(record)
-        at = _HEADER.size + count * _EXTENT.size
+        at = _HEADER.size + count * ENTRY.size
         writes = WriteSet()
-        for index, has_data, start, end in _EXTENT.iter_unpack(record[_HEADER.size : at]):
+        for index, has_data, start, end in ENTRY.iter_unpack(record[_HEADER.size : at]):
             writes.add(self._disks[index], Extent(start, end, record[at : at + end - start] if has_data else None))
             at += (end - start) * has_data
         return writes
@@ -166,7 +163,7 @@ class UndoLog:
 
 def _size_of(previous: WriteSet) -> int:
     """Return the size of a record in bytes, without its padding."""
-    return _HEADER.size + previous.count * _EXTENT.size + previous.size
+    return _HEADER.size + previous.count * ENTRY.size + previous.size
 
 
 def _extended(end: UndoEnd, record: bytes) -> UndoEnd:

@@ -28,9 +28,10 @@ from checkpointd.secondary.disk import DirectFile, DiskFailedError, DiskStore, J
 from checkpointd.wire.resync_state import ResumePoint, Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
+    from checkpointd.native.extents import Runs
     from checkpointd.secondary.disk.files import File
     from checkpointd.wire.frames import BytesLike
 
@@ -63,8 +64,8 @@ class MemoryFile:
     def write(self, offset: int, data: BytesLike) -> None:
         self._content[offset : offset + len(data)] = data
 
-    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
-        for write in writes:
+    def write_scattered(self, runs: Runs) -> None:
+        for write in runs.each():
             self.write(*write)
 
     def sync(self) -> None: ...
@@ -173,8 +174,8 @@ class LoggedFile:
         if fails:
             raise OSError(fails, os.strerror(fails))
 
-    def write_scattered(self, writes: Iterable[tuple[int, BytesLike]]) -> None:
-        for write in reversed([*writes]):  # the store must not depend on their order
+    def write_scattered(self, runs: Runs) -> None:
+        for write in reversed([*runs.each()]):  # the store must not depend on their order
             self.write(*write)
 
     def sync(self) -> None:
@@ -409,10 +410,10 @@ class PowerCutScenario:
             writes = [*self._missing(), *self._writes()]
             try:
                 try:
-                    self.store.admit(writes)
+                    self.store.admit(WriteSet(writes))
                 except JournalFullError:
                     self._sync()
-                    self.store.admit(writes)
+                    self.store.admit(WriteSet(writes))
             except TooLargeError:
                 self._begin_copy(None)
                 self._lay(writes, None)
@@ -518,10 +519,10 @@ class PowerCutScenario:
         if self.rng.random() < 0.3:
             self.store.sync()
         try:
-            self.store.queue_resync(writes, point)
+            self.store.queue_resync(WriteSet(writes), point)
         except JournalFullError:
             self.store.sync()
-            self.store.queue_resync(writes, point)
+            self.store.queue_resync(WriteSet(writes), point)
 
     def _finish(self) -> None:
         self._remember()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.admin import ownership_overrides
 from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.block.volume import identity
+from checkpointd.block.write_set import WriteSet
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
@@ -65,6 +66,6 @@ class OwnedHost:
         with closing(DirectFile(journal)) as log, closing(DirectFile(self.image)) as volume:
             store = DiskStore(log, {"xvda": volume}, MemoryLog(), untouched=False)
             store.begin_resync()
-            store.queue_resync(writes)
+            store.queue_resync(WriteSet(writes))
             store.finish_resync(EpochId(1, 1))
             yield store

@@ -10,6 +10,7 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.block.superblock import EpochId
+from checkpointd.block.write_set import WriteSet
 from checkpointd.ha import start_gate
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, Side, VolumeContent
@@ -175,7 +176,7 @@ def test_promote_disks_replays_the_journal_before_the_guest_may_boot(
     with pytest.raises(StateError):
         ownership_overrides.promote_disks(host.guest, host.state_dir)  # no copy was ever completed
     with host.replica() as store:
-        store.admit([WRITE])
+        store.admit(WriteSet([WRITE]))
         store.commit(EpochId(1, 2))
         store.sync()
     with host.image.open("r+b") as file:  # a power cut: the volume has lost what the journal has

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.block.superblock import EpochId, journal_of
+from checkpointd.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.store import REFRESH, scan_journal
 from tests.support.chaos.power_cuts import MemoryLog
@@ -49,7 +50,7 @@ def replica(tmp_path: Path) -> Replica:
 def test_age_late_sync_reports_commit_time(replica: Replica) -> None:
     with replica.open() as store:
         replica.now = 101
-        store.admit([WRITE])
+        store.admit(WriteSet([WRITE]))
         store.commit(EpochId(1, 2))
         replica.now = 900
         store.sync()
@@ -62,7 +63,7 @@ def test_age_later_sessions_without_commit_is_unchanged(replica: Replica) -> Non
         store.hand_over()
     for replica.now in (500, 600):
         with replica.open() as store:
-            store.admit([WRITE])
+            store.admit(WriteSet([WRITE]))
             store.sync(final=True)
         assert replica.reported() == (1, 100)
 

@@ -16,6 +16,7 @@ from checkpointd.block import io_stall
 from checkpointd.block.io_stall import PendingCalls
 from checkpointd.native import async_write
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
+from checkpointd.native.extents import Runs
 from checkpointd.secondary.disk import DirectFile, files
 from checkpointd.secondary.disk.files import STEP
 
@@ -23,8 +24,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SECTOR = 512  # bytes
-SIZE = 4 * STEP  # bytes of the volume
-TWO = [(0, b"a" * SECTOR), (4 * SECTOR, b"b" * 2 * SECTOR)]
+SIZE = 2 * STEP  # bytes of the volume
+TWO = Runs(memoryview(b"a" * SECTOR + b"b" * 2 * SECTOR), [0, 4 * SECTOR], [SECTOR, 2 * SECTOR])
 
 
 @pytest.fixture
@@ -38,22 +39,23 @@ def path(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("asynchronous", [True, False])
 @pytest.mark.parametrize(
     "sectors",
-    [[], [1] * (2 * WRITES_MAX + 1), [1, 8, 3] * 10, [STEP // SECTOR // 2] * 3 + [1, STEP // SECTOR + 1, 1, 1]],
-    ids=["none", "many", "mixed", "large"],
+    [[], [1] * WRITES_MAX, [1] * (WRITES_MAX + 1), [1, 8, 3] * 10, [1, STEP // SECTOR - 1], [1, STEP // SECTOR]],
+    ids=["none", "most", "too-many", "mixed", "largest", "too-large"],
 )
 def test_write_scattered_any_sizes_writes_exactly_those_bytes(
     path: Path, monkeypatch: pytest.MonkeyPatch, sectors: list[int], asynchronous: bool
 ) -> None:
     if not asynchronous:
         monkeypatch.setattr(files, "write_concurrently", lambda *_: False)
-    chance, expected, writes, at = Random(1), bytearray(SIZE), [], 0
+    chance, expected, offsets, content, at = Random(1), bytearray(SIZE), [], b"", 0
     for count in sectors:
         at += chance.randrange(3) * SECTOR
         data = expected[at : at + count * SECTOR] = chance.randbytes(count * SECTOR)
-        writes.append((at, data))
+        offsets.append(at)
+        content += data
         at += len(data)
     with closing(DirectFile(path)) as volume:
-        volume.write_scattered(iter(writes))
+        volume.write_scattered(Runs(memoryview(content), offsets, [count * SECTOR for count in sectors]))
         assert volume.read(0, SIZE) == expected
 
 
@@ -68,7 +70,7 @@ def test_write_scattered_incomplete_write_raises_and_the_next_call_succeeds(path
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         volume.write_scattered(TWO)
-        assert [(at, volume.read(at, len(data))) for at, data in TWO] == TWO
+        assert all(volume.read(at, len(data)) == data for at, data in TWO.each())
 
 
 def test_write_scattered_is_timed_counted_and_no_foreign_write(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

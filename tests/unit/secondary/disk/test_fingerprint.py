@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.block.superblock import DiskState, EpochId
+from checkpointd.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.files import UndoFile
 from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK
@@ -32,7 +33,7 @@ def test_verify_volume_restored_in_place_invalidates_the_replica(tmp_path: Path,
         )
 
     def batch() -> None:
-        store.admit([Write("xvda", next(sectors) * 512, 512, os.urandom(512))])
+        store.admit(WriteSet([Write("xvda", next(sectors) * 512, 512, os.urandom(512))]))
         store.commit(EpochId(1, store.committed.number + 1))
         store.sync()
 

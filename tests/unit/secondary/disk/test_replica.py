@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import stat
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.block.superblock import EpochId
+from checkpointd.block.write_set import WriteSet
 from checkpointd.native import DigestKey
-from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, records, replica
+from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError
 from checkpointd.secondary.disk.records import UnchangedRegion
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
@@ -201,13 +202,15 @@ def test_resync_write_error_during_final_part_stays_inconsistent(host: Host, mon
     host.disks.begin(INFO, 1, 1)
     host.disks.admit(1, ALL, final=False, no_replica=True)
 
-    def split(payload: bytes) -> Iterator[records.WriteRecord]:
+    add_records = WriteSet.add_records
+
+    def interrupted(*arguments: Any) -> tuple[int, int] | None:
         with monkeypatch.context() as broken:
             broken.setattr(DirectFile, "write", Mock(side_effect=OSError(5, "it is broken")))
             host.disks.sync()  # as the disks thread would
-        return records.split(payload)
+        return add_records(*arguments)
 
-    monkeypatch.setattr(replica, "split", split)
+    monkeypatch.setattr(WriteSet, "add_records", interrupted)
     with pytest.raises(DiskError):
         host.disks.admit(1, [written(0, 0, b"x" * 512)], final=True, no_replica=True)
     assert host.disks.synced is None

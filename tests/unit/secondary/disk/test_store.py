@@ -117,7 +117,7 @@ def test_planted_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
     def recovers_wrong_content(seed: int) -> bool:
         try:
             return is_found(seed)
-        except IndexError:  # a torn extent table names no disk, so nothing is recovered
+        except (IndexError, ValueError):  # a torn extent table names no disk or no range, so nothing is recovered
             return False
 
     assert any(map(recovers_wrong_content, range(PLANTED)))
@@ -200,7 +200,7 @@ def write(offset: int = 0, sectors: int = 1, fill: bytes = b"x") -> Write:
 
 
 def test_sync_writes_committed_epoch_to_volumes(store: DiskStore, files: dict[str, File]) -> None:
-    store.admit([write()])
+    store.admit(WriteSet([write()]))
     store.commit(EpochId(1, 2))
     assert files["xvda"].read(0, SECTOR) == bytes(SECTOR)
     assert store.sync() == (1, 2)
@@ -215,12 +215,12 @@ def test_commit_during_sync_goes_to_next_batch(
 
     def slowly(offset: int, data: BytesLike) -> None:
         if store.committed == (1, 2):
-            store.admit([write(SECTOR)])
+            store.admit(WriteSet([write(SECTOR)]))
             store.commit(EpochId(1, 3))
         real_write(offset, data)
 
     monkeypatch.setattr(files["xvda"], "write", slowly)
-    store.admit([write()])
+    store.admit(WriteSet([write()]))
     store.commit(EpochId(1, 2))
     assert store.sync() == (1, 2)
     assert files["xvda"].read(0, 2 * SECTOR) == b"x" * SECTOR + bytes(SECTOR)
@@ -228,8 +228,8 @@ def test_commit_during_sync_goes_to_next_batch(
 
 
 def test_writes_of_aborted_epoch_join_next_epoch(store: DiskStore, files: dict[str, File]) -> None:
-    store.admit([write()])
-    store.admit([write(SECTOR)])
+    store.admit(WriteSet([write()]))
+    store.admit(WriteSet([write(SECTOR)]))
     store.commit(EpochId(1, 3))
     store.sync()
     assert files["xvda"].read(0, 2 * SECTOR) == b"x" * 2 * SECTOR
@@ -239,7 +239,7 @@ def test_sync_without_writes_does_no_io(
     store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(files[JOURNAL], "sync", lambda: pytest.fail("synced"))
-    store.admit([])
+    store.admit(WriteSet())
     store.commit(EpochId(1, 2))
     assert store.sync() == (1, 1)
 
@@ -254,24 +254,24 @@ def test_sync_without_writes_does_no_io(
 )
 def test_admit_write_outside_disk_or_unaligned_is_refused(store: DiskStore, wrong: Write, why: str) -> None:
     with pytest.raises(StateError, match=why):
-        store.admit([wrong])
+        store.admit(WriteSet([wrong]))
 
 
 def test_admit_full_journal_needs_sync_and_oversized_epoch_needs_resync(
     store: DiskStore, files: dict[str, File]
 ) -> None:
-    store.admit([write(sectors=10)])
+    store.admit(WriteSet([write(sectors=10)]))
     store.commit(EpochId(1, 2))
     with pytest.raises(JournalFullError):
-        store.admit([write(10 * SECTOR, 6)])
+        store.admit(WriteSet([write(10 * SECTOR, 6)]))
     store.sync()
-    store.admit([write(10 * SECTOR, 6)])
+    store.admit(WriteSet([write(10 * SECTOR, 6)]))
     more = write(0, 10, b"y")
     with pytest.raises(TooLargeError):
-        store.admit([more])
+        store.admit(WriteSet([more]))
     store.begin_resync()
     assert reopened(files).state is DiskState.INCONSISTENT
-    store.queue_resync([more])
+    store.queue_resync(WriteSet([more]))
     store.finish_resync(EpochId(1, 3))
     assert reopened(files).synced == (1, 3)
     assert files["xvda"].read(0, 16 * SECTOR) == b"y" * 10 * SECTOR + b"x" * 6 * SECTOR
@@ -289,14 +289,14 @@ def test_in_use_volumes_are_consistent_again_only_if_untouched(
 ) -> None:
     assert store.hand_over() == (1, 1)
     with pytest.raises(StateError, match="in-use"):
-        store.admit([])
+        store.admit(WriteSet())
     state = DiskState.CONSISTENT if untouched else DiskState.INCONSISTENT
     assert reopened(files, untouched=untouched).state is state
     assert reopened(files).state is state, "it is on stable storage"
 
 
 def test_batch_is_not_replayed_over_guest_writes(store: DiskStore, files: dict[str, File]) -> None:
-    store.admit([write()])
+    store.admit(WriteSet([write()]))
     store.commit(EpochId(1, 2))
     store.sync()
     files["xvda"].write(0, b"g" * SECTOR)
@@ -318,7 +318,7 @@ def test_sync_after_io_error_succeeds_on_retry(
     def fail(_: int, __: object) -> None:
         raise OSError(number, os.strerror(number))
 
-    store.admit([write()])
+    store.admit(WriteSet([write()]))
     store.commit(EpochId(1, 2))
     with monkeypatch.context() as broken:
         broken.setattr(files[file], "write", fail)
@@ -347,7 +347,7 @@ def test_journal_of_other_format_needs_resync(
     store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(2, 5):
-        store.admit([write()])
+        store.admit(WriteSet([write()]))
         store.commit(EpochId(1, number))
         store.sync()
     monkeypatch.setattr(superblock, "_MAGIC", b"checkpointd volumes 0")
@@ -355,7 +355,7 @@ def test_journal_of_other_format_needs_resync(
     store = reopened(files)
     assert store.state is DiskState.UNKNOWN
     store.begin_resync()
-    store.queue_resync([write(fill=b"y")])
+    store.queue_resync(WriteSet([write(fill=b"y")]))
     store.finish_resync(EpochId(1, 5))
     assert reopened(files).synced == (1, 5)
     assert files["xvda"].read(0, SECTOR) == b"y" * SECTOR, "the old batches do not count"
@@ -393,10 +393,10 @@ def test_superblock_fits_maximum_number_of_disks() -> None:
 def test_fingerprint_with_one_hot_sector_keeps_other_samples(files: dict[str, File]) -> None:
     store = reopened(files)
     store.begin_resync()
-    store.queue_resync([write(8 * SECTOR, fill=b"s")])
+    store.queue_resync(WriteSet([write(8 * SECTOR, fill=b"s")]))
     store.finish_resync(EpochId(1, 1))
     for number in range(2, 20):
-        store.admit([write(fill=bytes([number]))])
+        store.admit(WriteSet([write(fill=bytes([number]))]))
         store.commit(EpochId(1, number))
         store.sync()
     assert not reopened(files).mismatch
@@ -409,7 +409,7 @@ def test_unreadable_volume_is_not_a_mismatch(
 ) -> None:
     """The volume may be all that is left of the guest."""
     for number in (2, 3):
-        store.admit([write(number * SECTOR)])
+        store.admit(WriteSet([write(number * SECTOR)]))
         store.commit(EpochId(1, number))
         store.sync()
     monkeypatch.setattr(files["xvda"], "read", Mock(side_effect=OSError(errno.EIO, "it is broken")))
@@ -467,7 +467,7 @@ def test_large_batch_is_replayed_from_real_journal(tmp_path: Path) -> None:
         step = 12 * SECTOR
         for at in range(0, size, step):
             data = content[at : at + step]
-            store.admit([Write("xvda", at, len(data), data)])
+            store.admit(WriteSet([Write("xvda", at, len(data), data)]))
         store.commit(EpochId(1, 2))
         store.sync()
         volume.write(0, bytes(size))  # as if none of it had reached the volume
