@@ -686,7 +686,7 @@ class DiskStore:
             )
 
     def _require_valid(self, writes: WriteSet) -> None:
-        """Raise DiskError unless all writes are whole sectors within their disks."""
+        """Raise DiskError unless all writes lie within their disks, aligned to sectors."""
         for disk, (start, end, _) in writes.last_extents().items():
             volume = self._volumes.get(disk)
             if volume is None or end > self.sizes[disk]:
