@@ -24,7 +24,7 @@ SIZES = {Size.SMALL: (16, 2_000, 1, 0.2), Size.FULL: (8192, 2_000_000, 3, 10.0)}
 PAGE = 4096
 POLL_INTERVAL = 0.01  # s
 LIMITS = {
-    "curve": ("CURVE alone", Goal(0.6, least=True)),
+    "curve": ("CURVE alone", Goal(0.8, least=True)),
     "zmq": ("plain pyzmq", None),
     "tcp": ("plain TCP", None),
     "memcpy": ("memcpy", None),
