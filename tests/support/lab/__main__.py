@@ -43,7 +43,8 @@ def boot(place: Place, arguments: argparse.Namespace) -> None:
         if suite not in SUITES:
             raise LabError(f"unknown suite {suite!r}. Choose one of: {', '.join(SUITES)}")
         chosen[name] = SUITES[suite]
-    provision.provision(machine.boot(place, chosen, log, cpus=arguments.cpus), log)
+    hosts = machine.boot(place, chosen, log, cpus=arguments.cpus, virtual_time=arguments.virtual_time)
+    provision.provision(hosts, log)
 
 
 def ssh(place: Place, arguments: argparse.Namespace) -> int:
@@ -79,7 +80,7 @@ def down(place: Place, _arguments: argparse.Namespace) -> None:
 
 def test(place: Place, arguments: argparse.Namespace) -> int:
     environment = {**os.environ, ENVIRONMENT: str(place.path)}
-    command = [str(ROOT / "deploy" / "test"), arguments.which, *arguments.for_pytest]
+    command = [str(ROOT / "deploy" / "test"), arguments.which, *arguments.rest]
     return subprocess.run(command, env=environment, check=False).returncode
 
 
@@ -94,14 +95,22 @@ CAMPAIGN = (
 
 def campaign(place: Place, arguments: argparse.Namespace) -> int:
     """Run the whole campaign, or the part that the pytest arguments select."""
-    if arguments.for_pytest:
+    if arguments.rest:
         return test(place, arguments)
     codes = []
     for part in CAMPAIGN:
         machine.down(place)
-        arguments.for_pytest = part
+        arguments.rest = part
         codes.append(test(place, arguments))
     return max(codes)
+
+
+def bench(place: Place, arguments: argparse.Namespace) -> int:
+    """Run the benchmark in the checkout's virtual environment, because it needs checkpointd and matplotlib."""
+    environment = {**os.environ, ENVIRONMENT: str(place.path)}
+    command = [str(ROOT / ".venv/bin/python"), "-P", "-m", "tests.bench.real_guest", *arguments.rest]
+    failed = subprocess.run([ROOT / "deploy/setup"], check=False).returncode
+    return failed or subprocess.run(command, env=environment, check=False).returncode
 
 
 def serve_fence(place: Place, _arguments: argparse.Namespace) -> None:
@@ -128,6 +137,9 @@ def parser() -> argparse.ArgumentParser:
     hosts = add("boot", boot, "power hosts on, and install this checkout on them")
     hosts.add_argument("host", nargs="*", metavar="HOST[:SUITE]", help="a, b, b:trixie (default: a b)")
     hosts.add_argument("--cpus", type=int, help=f"processors per newly booted host (default: {machine.CPUS})")
+    hosts.add_argument(
+        "--virtual-time", action="store_true", help="count instructions, so that each host is a steady 1 GHz computer"
+    )
     shell = add("ssh", ssh, "run a command or a shell in a host's dom0")
     shell.add_argument("host", choices=HOSTS)
     shell.add_argument("command", nargs=argparse.REMAINDER)
@@ -147,17 +159,19 @@ def parser() -> argparse.ArgumentParser:
         "run all tests with full repetitions on every pair of releases, and update the report (takes a day); "
         "pytest arguments select a part, e.g. -k failover",
     ).set_defaults(which="--xen-campaign")
+    text = "measure what protection costs a real guest, in virtual time (takes half an hour); see bench --help"
+    commands.add_parser("bench", help=text, add_help=False).set_defaults(body=bench)
     add("serve-fence", serve_fence, "run the fence server (started by `boot`)")
     return top
 
 
 def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
-    """Parse the arguments. `test` and `campaign` collect unknown ones in `for_pytest`; other commands exit on them."""
+    """Parse the arguments. `test`, `campaign` and `bench` collect unknown ones in `rest`; others exit on them."""
     # argparse.REMAINDER does not accept an option as the first argument.
     arguments, rest = parser().parse_known_args(argv)
-    if rest and "which" not in arguments:
+    if rest and arguments.body not in (test, campaign, bench):
         parser().error(f"unrecognized arguments: {' '.join(rest)}")
-    arguments.for_pytest = rest
+    arguments.rest = rest
     return arguments
 
 

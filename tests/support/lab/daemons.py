@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import secrets
 import shlex
@@ -9,9 +10,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.support.lab.console import Follower
+from tests.support.lab.image import VENV
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from types import ModuleType
 
     from tests.support.lab.machine import Machine
 
@@ -71,6 +74,11 @@ def start(machine: Machine, name: str, *argv: str, environment: Mapping[str, str
         f" until [ -s {LOGS}/{name}.pid ]; do sleep 0.05; done"
     )
     return Daemon(machine, name, int(machine.ssh(f"cat {LOGS}/{name}.pid").out))
+
+
+def python_program(module: ModuleType) -> str:
+    """Return a shell command that runs a module of this checkout in dom0. It may import only checkpointd."""
+    return f"{VENV}/bin/python3 -c {shlex.quote(inspect.getsource(module))}"
 
 
 def exchange_keys(primary: Machine, secondary: Machine) -> None:

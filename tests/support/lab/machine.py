@@ -39,6 +39,9 @@ DOM0_WEIGHT = 512
 # No cx16: after cmpxchg16b, QEMU 7.2 may leave an operand in the flags, which crashes Linux (docs/design/lab.md).
 CPU = "qemu64,-cx16,+svm,+npt,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq"
 EXTRA_CPU_VARIABLE = "CHECKPOINTD_LAB_CPU"  # environment variable with additional CPU features (docs/design/lab.md)
+# In virtual time, an idle host's clock runs at this share of the wall clock's rate. A busy host's does about the same,
+# so that waiting for the peer takes as long as the peer's work.
+IDLE_RATE = 0.1
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 
 XEN_LINE = "dom0_mem=1024M,max:1024M console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
@@ -81,11 +84,18 @@ class Machine:
     # -- power -------------------------------------------------------------------------------------------------------
 
     def power_on(
-        self, suite: Suite, made: Path, *, cpus: int = CPUS, from_snapshot: bool = False, devices: Sequence[str] = ()
+        self,
+        suite: Suite,
+        made: Path,
+        *,
+        cpus: int = CPUS,
+        virtual_time: bool = False,
+        from_snapshot: bool = False,
+        devices: Sequence[str] = (),
     ) -> None:
         """Start QEMU, without waiting for the boot. `made`: the suite's image directory. The host's disk persists
         until delete_disk(). `from_snapshot`: restore the disk and memory of take_snapshot(). `devices`: further
-        arguments of QEMU.
+        arguments of QEMU. `virtual_time`: each instruction takes 1 ns of the host's clock (docs/design/lab.md).
         """
         if self.record:
             raise LabError(f"host {self.name} is already on")
@@ -93,7 +103,8 @@ class Machine:
         if last and last.facts["image"] != str(made):
             self.delete_disk()  # its backing image no longer exists
             last = None
-        from_snapshot = from_snapshot and last is not None and last.facts["cpus"] == cpus
+        hardware = {"cpus": cpus, "virtual_time": virtual_time}
+        from_snapshot = from_snapshot and last is not None and hardware.items() <= last.facts.items()
         fence_port = fence.ensure(self.place)
         disk = self._file("qcow2")
         if not disk.exists():
@@ -101,7 +112,8 @@ class Machine:
         for suffix in ("serial", "monitor", "pid"):
             self._file(suffix).unlink(missing_ok=True)
         run(
-            *self._qemu(suite, made, disk, fence_port, cpus),
+            *_emulator(virtual_time=virtual_time),
+            *self._qemu_arguments(suite, made, disk, fence_port, cpus),
             *devices,
             *(["-loadvm", SNAPSHOT] if from_snapshot else []),
         )
@@ -110,12 +122,12 @@ class Machine:
             "suite": suite.name,
             "image": str(made),
             "ssh_port": self._forwarded_port(),
-            "cpus": cpus,
             "kept": from_snapshot,
+            **hardware,
         }
         Record(self.name, process, facts).write(self.place.run)
 
-    def _qemu(self, suite: Suite, made: Path, disk: Path, fence_port: int, cpus: int) -> list[str]:
+    def _qemu_arguments(self, suite: Suite, made: Path, disk: Path, fence_port: int, cpus: int) -> list[str]:
         number = HOSTS[self.name]
         (peer,) = (name for name in HOSTS if name != self.name)
         line = f"{KERNEL_LINE} lab_name={self.name} lab_address={self.address} lab_fence={fence_port}"
@@ -123,13 +135,9 @@ class Machine:
         ends = f"local.path={self._file('link')},remote.path={Machine(self.place, peer)._file('link')}"
         wire_here, wire_there = switch.port(self.place.run, self.name)
         return [
-            "qemu-system-x86_64",
             "-daemonize",
             "-pidfile",
             str(self._file("pid")),
-            # TCG behaves identically on every machine.
-            "-accel",
-            f"tcg,thread=multi,tb-size={TRANSLATED}",
             "-cpu",
             ",".join(filter(None, (CPU, os.environ.get(EXTRA_CPU_VARIABLE)))),
             "-smp",
@@ -328,6 +336,15 @@ class Machine:
         return record
 
 
+def _emulator(*, virtual_time: bool) -> list[str]:
+    """Return the start of QEMU's command line. TCG behaves identically on every machine."""
+    if not virtual_time:
+        return ["qemu-system-x86_64", "-accel", f"tcg,thread=multi,tb-size={TRANSLATED}"]
+    slow_clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{IDLE_RATE}"]
+    counted = ["-accel", f"tcg,thread=single,tb-size={TRANSLATED}", "-icount", "shift=0,sleep=on"]
+    return [*slow_clock, "qemu-system-x86_64", *counted]
+
+
 def _until_prompt(connection: socket.socket) -> str:
     output = b""
     while not output.endswith(b"(qemu) "):
@@ -344,11 +361,12 @@ def boot(
     limit: float = BOOT_LIMIT,
     *,
     cpus: int | None = None,
+    virtual_time: bool = False,
     from_snapshot: bool = False,
 ) -> list[Machine]:
     """Boot all hosts that are off in parallel, and wait until all are up. A running host keeps its image, even if it is
     outdated. `cpus`: per host; None accepts any running host and uses CPUS for others. `from_snapshot`: restore the
-    hosts that have a snapshot.
+    hosts that have a snapshot. `virtual_time`: see Machine.power_on().
     """
     requirements.install()
     machines = [Machine(place, name) for name in suites]
@@ -357,11 +375,14 @@ def boot(
         if not (record := machine.record):
             path = image.ensure(place, suite, log)
             log(f"host {machine.name}: {suite.name}, Xen {suite.xen}")
-            machine.power_on(suite, path, cpus=cpus or CPUS, from_snapshot=from_snapshot and machine.has_snapshot)
+            restore = from_snapshot and machine.has_snapshot
+            machine.power_on(suite, path, cpus=cpus or CPUS, virtual_time=virtual_time, from_snapshot=restore)
         elif record.facts["suite"] != suite.name:
             raise LabError(f"host {machine.name} runs {record.facts['suite']}. Run `deploy/lab down`.")
         elif cpus not in (None, record.facts["cpus"]):
             raise LabError(f"host {machine.name} does not have {cpus} processors. Run `deploy/lab down`.")
+        elif virtual_time and not record.facts["virtual_time"]:
+            raise LabError(f"host {machine.name} does not run in virtual time. Run `deploy/lab down`.")
     deadline = time.monotonic() + limit
     for machine in machines:
         machine.wait_up(deadline - time.monotonic())

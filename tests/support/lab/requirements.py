@@ -27,8 +27,9 @@ PROGRAMS = {
     "xz": "xz-utils",
 }
 EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # the boot loader of UEFI guests
+FAKETIME = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")  # slows QEMU's clock in virtual time
 # Required files, and their Debian packages. The guest's programs are linked statically against libc.
-FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi"}
+FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi", FAKETIME: "libfaketime"}
 MEMORY_MIB = 5120  # two hosts, including QEMU's overhead and some margin
 # The sbin directories are not on every user's path.
 PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])

@@ -21,13 +21,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import product
-from pathlib import Path
 from typing import Self
 
 import pytest
 
 from tests.support import recorder
 from tests.support.docs.report import commit, machine, write_section
+from tests.support.lab import bare_suspend
+from tests.support.lab.daemons import python_program
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
@@ -50,35 +51,6 @@ BEGIN_LIMIT = 240.0  # s until a method has completed its initial sync and takes
 LOAD = Guest("beside", pages=8192, rate=2000, spin=True)
 METHODS = ("nothing", "baseline", "baseline with dirty log", "xl remus", "checkpointd")
 
-# No mappings, and an ioreq server only with the log, because their cost belongs to the engine and not to the baseline.
-BASELINE = """
-import signal, sys, time
-from checkpointd.hypervisor.xen.lib import check, ffi, lib, open_libs
-from checkpointd.native import Bitmap
-domid, interval, log = int(sys.argv[1]), float(sys.argv[2]), sys.argv[3] == "log"
-stop = []
-signal.signal(signal.SIGTERM, lambda *_: stop.append(True))
-made = ffi.new("struct xen_domain **")
-libs = open_libs(untested=False)
-check(lib.xen_domain_new(libs, domid, 1 << 36, b"", made), "cannot attach")
-table = ffi.cast("struct ck_hypervisor *", lib.xen_domain_table(made[0]))
-nr_pfns = lib.xen_domain_nr_pfns(made[0])
-bitmap = Bitmap(nr_pfns)
-pointer = ffi.cast("struct ck_bitmap *", bitmap.address)
-if log:
-    check(lib.xen_p2m_init(made[0], False, ffi.new("uint16_t *")), "no map")
-    check(lib.xen_log_start(made[0]), "no log")
-due = time.monotonic()
-while not stop:
-    assert table.suspend(table.domain, 10**10) == 0
-    assert not log or table.harvest(table.domain, pointer, lib.CK_HARVEST_FINAL) == 0
-    assert table.resume(table.domain) == 0
-    due = max(due + interval, time.monotonic())
-    time.sleep(max(0.0, due - time.monotonic()))
-if log:
-    check(lib.xen_log_off(libs, domid), "the log stays on")
-    check(lib.xen_p2m_destroy(made[0]), "an ioreq server is left")
-"""
 STOPS = """
 import sys, time
 from checkpointd.bench.xl_remus import DowntimeProbe
@@ -190,11 +162,10 @@ def checkpoints(rig: Rig, running: RunningGuest, method: str, interval: int, sto
 def method_running(rig: Rig, running: RunningGuest, method: str, interval: int) -> Iterator[None]:
     host = rig.a
     if method == "checkpointd":
-        source = Path(recorder.__file__).read_text(encoding="utf-8")
-        command = f"exec {VENV}/bin/python3 -c {shlex.quote(source)} {running.domid} {SINK} {interval / 1000}"
+        command = f"exec {python_program(recorder)} {running.domid} {SINK} {interval / 1000}"
     elif method.startswith("baseline"):
         log = "log" if method.endswith("log") else "none"
-        command = f"exec {VENV}/bin/python3 -c {shlex.quote(BASELINE)} {running.domid} {interval / 1000} {log}"
+        command = f"exec {python_program(bare_suspend)} {running.domid} {interval / 1000} {log}"
     else:
         sink = f"printf '{BANNER}'; exec cat > {SINK}"
         command = f"xl remus -F -n -d -i {interval} -s '' {running.guest.name} {shlex.quote(sink)}"

@@ -231,8 +231,8 @@ def test_guest_config_contains_the_requested_settings() -> None:
 
 def test_lab_test_commands_pass_unknown_arguments_to_pytest() -> None:
     argv = ["-k", "power_failures", "--rounds", "10", "tests/system/xen/test_failover.py"]
-    assert parse(["campaign", *argv]).for_pytest == argv
-    assert parse(["--dir", "lab", "test", "-x"]).for_pytest == ["-x"]
+    assert parse(["campaign", *argv]).rest == argv
+    assert parse(["--dir", "lab", "test", "-x"]).rest == ["-x"]
 
 
 def test_other_lab_commands_reject_unknown_arguments() -> None:

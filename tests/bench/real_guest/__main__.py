@@ -1,0 +1,71 @@
+"""Measures what protection costs a real Xen guest with PostgreSQL, on two lab hosts in virtual time."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tests.bench.real_guest import results, trials
+from tests.support.docs import report
+from tests.support.lab import machine
+from tests.support.lab.paths import HOSTS, ROOT, LabError, Place
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+PLOT = ROOT / "docs/reports/performance/real_guest.png"
+
+
+def log(text: str) -> None:
+    sys.stderr.write(f"{time.strftime('%T')} {text}\n")
+
+
+def measure(place: Place, methods: Sequence[str]) -> list[results.Trial]:
+    """Run all trials of these methods. Hosts that were off before are powered off afterwards."""
+    were_on = any(machine.Machine(place, name).record for name in HOSTS)
+    found = []
+    try:
+        with trials.bench(place, log) as bench:
+            for method in methods:
+                with bench.protected(method):
+                    for load, seconds in trials.WINDOWS.items():
+                        found.append(bench.measure(method, load, seconds))
+                        log(results.table(found[-1:]).splitlines()[-1])
+    finally:
+        if not were_on:
+            machine.down(place)
+    return found
+
+
+def main(arguments: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(prog="deploy/lab bench", description=__doc__)
+    parser.add_argument("--method", action="append", choices=trials.METHODS, help="measure only these (default: all)")
+    parser.add_argument("--into", type=Path, default=ROOT / ".state/real-guest", help="for results.json and plot.png")
+    parser.add_argument("--compare", type=Path, metavar="JSON", help="print the differences from an earlier result")
+    parser.add_argument("--record", action="store_true", help="update docs/reports/performance.md")
+    args = parser.parse_args(arguments)
+    earlier = [results.Trial(**trial) for trial in json.loads(args.compare.read_bytes())] if args.compare else []
+    origin = f"Commit {report.commit()}. Emulated on {report.machine()}."
+    try:
+        found = measure(Place.open(), [method for method in trials.METHODS if method in (args.method or [method])])
+    except LabError as error:
+        log(f"deploy/lab bench: {error}")
+        return 1
+    args.into.mkdir(parents=True, exist_ok=True)
+    (args.into / "results.json").write_text(json.dumps([asdict(trial) for trial in found], indent=1))
+    results.draw(found, args.into / "plot.png")
+    sys.stdout.write(f"{results.table(found)}\n{results.differences(earlier, found) if earlier else ''}")
+    log(f"wrote results.json and plot.png in {args.into}")
+    if args.record:
+        report.write_section("real_guest", f"{origin}\n\n{results.table(found)}")
+        results.draw(found, PLOT)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

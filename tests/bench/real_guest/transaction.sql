@@ -1,0 +1,12 @@
+-- pgbench's TPC-B at scale 1, sent as one request. Output commit delays each reply, so seven requests per transaction
+-- would only measure that delay seven times, most of it while the single branch is locked.
+\set aid random(1, 100000)
+\set tid random(1, 10)
+\set delta random(-5000, 5000)
+BEGIN \;
+UPDATE pgbench_accounts SET abalance = abalance + :delta WHERE aid = :aid \;
+SELECT abalance FROM pgbench_accounts WHERE aid = :aid \;
+UPDATE pgbench_tellers SET tbalance = tbalance + :delta WHERE tid = :tid \;
+UPDATE pgbench_branches SET bbalance = bbalance + :delta WHERE bid = 1 \;
+INSERT INTO pgbench_history (tid, bid, aid, delta, mtime) VALUES (:tid, 1, :aid, :delta, CURRENT_TIMESTAMP) \;
+END;
