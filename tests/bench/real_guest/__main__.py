@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 
 from tests.bench.real_guest import results, trials
 from tests.support.docs import report
-from tests.support.lab import machine
-from tests.support.lab.paths import HOSTS, ROOT, LabError, Place
+from tests.support.lab.paths import ROOT, LabError, Place
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,19 +25,13 @@ def log(text: str) -> None:
 
 
 def measure(place: Place, methods: Sequence[str]) -> list[results.Trial]:
-    """Run all trials of these methods. Hosts that were off before are powered off afterwards."""
-    were_on = any(machine.Machine(place, name).record for name in HOSTS)
     found = []
-    try:
-        with trials.bench(place, log) as bench:
-            for method in methods:
-                with bench.protected(method):
-                    for load, seconds in trials.WINDOWS.items():
-                        found.append(bench.measure(method, load, seconds))
-                        log(results.table(found[-1:]).splitlines()[-1])
-    finally:
-        if not were_on:
-            machine.down(place)
+    with trials.bench(place, log) as bench:
+        for method in methods:
+            with bench.protected(method):
+                for load, seconds in trials.WINDOWS.items():
+                    found.append(bench.measure(method, load, seconds))
+                    log(results.table(found[-1:]).splitlines()[-1])
     return found
 
 

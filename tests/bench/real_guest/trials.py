@@ -58,23 +58,25 @@ BIN = "/usr/lib/postgresql/15/bin"  # in the guest
 
 @contextmanager
 def bench(place: Place, log: Callable[[str], None]) -> Iterator[Bench]:
-    """Boot both hosts in virtual time, and the guest with pgbench's tables. The hosts stay on afterwards."""
+    """Run two new hosts in virtual time during the block, and the guest with pgbench's tables. Raises LabError."""
+    if any(machine.Machine(place, name).record for name in HOSTS):
+        raise LabError("the benchmark needs new hosts, and the lab is running. Run `deploy/lab down`.")
     if not shutil.which("pgbench"):
         requirements.install(["postgresql"])
     image = database.ensure(place, log)
-    hosts = machine.boot(place, dict.fromkeys(HOSTS, SUITES[database.SUITE]), log, virtual_time=True)
-    for host in hosts:
-        daemons.clear(host)
-    provision.provision(hosts, log)
-    daemons.exchange_keys(*hosts)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place.path)))
+        stack.callback(machine.down, place)
+        hosts = machine.boot(place, dict.fromkeys(HOSTS, SUITES[database.SUITE]), log, virtual_time=True)
+        provision.provision(hosts, log)
+        daemons.exchange_keys(*hosts)
         rig, wire = stack.enter_context(Rig(*hosts)), stack.enter_context(Wire(place))
         _make_drive(image, directory / "drive")
         for host in hosts:  # equal drives shorten the first sync
             run("cp", "--sparse=always", directory / "drive", directory / host.name)
             stack.enter_context(database.plugged_in(host, directory / host.name))
-            stack.callback(daemons.clear, host)
+            stack.callback(host.pull_plug)  # a drive that is in use cannot be detached
+        rig.a.ssh(f"mkdir -p {daemons.LOGS}")
         rig.assign(UUID, DRIVE, discard=True)
         rig.secondary()
         log("booting the guest, and creating pgbench's tables")
@@ -129,12 +131,9 @@ class Bench:
             ssh = f"ssh -o StrictHostKeyChecking=no {self.rig.b.address} {shlex.quote(SINK)}"
             command = f"xl remus -F -n -d -i 100 -s '' {DATABASE.name} {shlex.quote(ssh)}"
             self.rig.a.ssh(f"setsid {command} </dev/null >{daemons.LOGS}/xl-remus.log 2>&1 &")
-            try:
-                while not self.measure(method, IDLE, 1.0).suspends:  # its first copy
-                    self.rig.a.ssh("pgrep -f '^xl remus'")
-                yield
-            finally:
-                self.rig.a.ssh("pkill -KILL -f '^xl remus'", check=False)
+            while self.measure(method, IDLE, 1.0).suspends < 2:  # its first copy
+                self.rig.a.ssh(f"pgrep -f '^xl remus' || ! cat {daemons.LOGS}/xl-remus.log")
+            yield
         else:
             common = ("--metrics", f"127.0.0.1:{METRICS_PORT}")
             primary = self.rig.primary(self.guest, *common, *OPTIONS[method], name=method.replace(" ", "-"))
