@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.xen.toolstack import permissions
+from checkpointd.hypervisor.xen.toolstack.installation import XenPaths, installed
 from checkpointd.hypervisor.xen.toolstack.xl import TIMEOUT, run, vif_script
 from checkpointd.util.errors import HypervisorError, UsageError
 from checkpointd.util.problem import Problem
@@ -42,7 +43,6 @@ OVS_TIMEOUT: Final = 5  # s; ovs-vsctl blocks if its database is not running
 STATE_SPACE: Final = 4 << 20  # bytes in /var/lib/xen; the configuration and a device model's state take 1 MiB at most
 VNC_PORT: Final = 5900  # of display 0
 _IFF_UP: Final = 0x1  # <linux/if.h>
-_SCRIPTS: Final = "/etc/xen/scripts"
 _SCRIPT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"  # what scripts add to PATH
 _SOURCED: Final = re.compile(r'^\. "\$\{?dir\}?/([\w./-]+)"', re.MULTILINE)  # how Xen's scripts include their libraries
 # The programs that each script or library runs unconditionally.
@@ -54,17 +54,6 @@ _PROGRAMS: Final = {
     "block-checkpointd": ("checkpointd",),
     "block-iscsi": ("iscsiadm",),
     "block-drbd": ("drbdadm",),
-}
-# Where Debian has each file, then Xen's own tools.
-QEMU: Final = (
-    "usr/libexec/xen-qemu-system-*",
-    "usr/lib*/xen*/bin/qemu-system-*",
-    "usr/local/lib*/xen*/bin/qemu-system-*",
-    "usr/bin/qemu-system-*86*",
-)
-_FIRMWARE: Final = {
-    "seabios": ("usr/share/seabios/*.bin", "usr/lib*/xen*/boot/seabios*", "usr/local/lib*/xen*/boot/seabios*"),
-    "ovmf": ("usr/share/ovmf/OVMF.fd", "usr/lib*/xen*/boot/ovmf*", "usr/local/lib*/xen*/boot/ovmf*"),
 }
 _KEYMAPS: Final = ("usr/share/qemu/keymaps", "usr/share/qemu-xen/qemu/keymaps", "usr/local/share/qemu-xen/qemu/keymaps")
 _RESTRICTED_USERS: Final = ("xen-qemuuser-range-base", "xen-qemuuser-shared")  # dm_restrict needs one (libxl_dm.c)
@@ -140,7 +129,7 @@ def _boot(fields: Fields) -> Iterator[Requirement]:
     yield from (_file(str(path)) for path in paths if path)
     if _is_hvm(fields) and not hvm.get("system_firmware"):
         bios = str(hvm.get("bios", "seabios"))
-        yield Requirement(f"the firmware {bios}", lambda root: first(root, _FIRMWARE.get(bios, ())))
+        yield Requirement(f"the firmware {bios}", lambda root: first(root, installed(root).firmware(bios)))
 
 
 def _disks(fields: Fields, root: Path | None) -> Iterator[Requirement]:
@@ -170,7 +159,7 @@ def _device_model(fields: Fields) -> Iterator[Requirement]:
         yield Requirement(f"a working device model {override}", lambda root: _runs(_below(root, str(override))))
         yield Requirement(f"device model {override} loads the saved device state")
     else:
-        yield Requirement("a working QEMU (Debian: qemu-system-xen)", lambda root: _runs(first(root, QEMU)))
+        yield Requirement("a working QEMU (Debian: qemu-system-xen)", lambda root: _runs(_qemu(root)))
     if any(build.get(name) for name in ("extra", "extra_pv", "extra_hvm")):
         yield Requirement("QEMU accepts device_model_args")
     if user := build.get("device_model_user"):
@@ -248,7 +237,7 @@ def _rest(fields: Fields) -> Iterator[Requirement]:
 
 def _script(script: str, root: Path | None) -> Iterator[Requirement]:
     """Yield a hotplug script and, with `root`, its interpreter, the libraries that it sources and their programs."""
-    path = os.path.join(_SCRIPTS, script)
+    path = os.path.join((XenPaths() if root is None else installed(root)).scripts, script)
     yield Requirement(f"executable hotplug script {path}", lambda root: _is_executable(_below(root, path)))
     files = [path]
     for file in files if root is not None else ():  # `files` grows while it is read
@@ -367,6 +356,10 @@ def _is_user(name: str) -> bool:
     return True
 
 
+def _qemu(root: Path) -> Path | None:
+    return first(root, installed(root).qemu)
+
+
 def _runs(qemu: Path | None) -> bool:
     """Return whether the program starts, which also proves that its libraries are installed."""
     try:
@@ -458,7 +451,7 @@ def check_can_restore(
 
 def device_model_version(root: str = "/") -> str:
     """Return the version of the default device model, such as "7.2.22", or "" if it is missing or unknown."""
-    if not (qemu := first(Path(root), QEMU)):
+    if not (qemu := _qemu(Path(root))):
         return ""
     try:
         result = subprocess.run([qemu, "--version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=RUN_TIMEOUT)
