@@ -73,7 +73,7 @@ def require_force(args: argparse.Namespace) -> None:
 
 def add_untested_xen(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--unsafe-untested-xen", action="store_true", help="allow a Xen version that this release was not tested with"
+        "--unsafe-untested-xen", action="store_true", help="skip the self-test of a Xen release not tested in the lab"
     )
 
 

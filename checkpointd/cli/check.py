@@ -21,8 +21,8 @@ SCHEMA = 2  # of --json; increases when a field is removed or changes its meanin
 
 DESCRIPTION = """\
 Check whether a guest can be protected, and whether a failover would work. The command inspects this host and the
-guest, and queries the secondary. It changes nothing. It takes the same options, file and environment as
-`checkpointd primary`.
+guest, and queries the secondary. It does not change the guest. It takes the same options, file and environment as
+`checkpointd primary`. On a Xen release that was not tested in the lab, it runs a self-test on a scratch domain.
 
   checkpointd check web --secondary beta.lan
   checkpointd check web --secondary beta.lan --mode colo

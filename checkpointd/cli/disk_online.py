@@ -151,5 +151,5 @@ def _xen_uuid(run_dir: Path, guest: str) -> str:
     from checkpointd.hypervisor.base import UnsafeOptions
     from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 
-    domains = XenHypervisor(run_dir, UnsafeOptions(disk=False, output=False, untested=True)).domains()
+    domains = XenHypervisor(run_dir, UnsafeOptions(disk=False, output=False, untested=False)).domains()
     return info.uuid if (info := selector.select(guest, domains)) else guest

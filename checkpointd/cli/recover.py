@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
-from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate
 from checkpointd.hypervisor.xen import versions
@@ -39,7 +38,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hypervisor", choices=("auto", "embedded", "xen"), default="auto", help="the engine's hypervisor"
     )
-    arguments.add_untested_xen(parser)
     arguments.add_run_dir(parser)
 
 
@@ -53,8 +51,7 @@ def run(args: argparse.Namespace) -> int:
 
     for message in detach_unserved(args.run_dir):
         print(message)
-    allow = UnsafeOptions(disk=False, output=False, untested=True)
-    key = locate(arguments.guest_of(args), lambda: choose_hypervisor("xen", args.run_dir, "", allow).domains())
+    key = locate(arguments.guest_of(args), lambda: choose_hypervisor("xen", args.run_dir, "").domains())
     which = key._asdict()
     domids = sorted({*engine_state.find(args.run_dir, **which), *unplug.find(args.run_dir, **which)})
     if args.force and not domids:
@@ -65,8 +62,7 @@ def run(args: argparse.Namespace) -> int:
         print("Nothing to recover: no engine has left any state for this guest.")
         return 0
     for domid in domids:
-        # The dead engine was allowed to use this Xen version, so cleaning up after it needs no separate permission.
-        ops = XenDomainOps(untested=args.unsafe_untested_xen or not args.force)
+        ops = XenDomainOps()
         done = recover(args.run_dir, domid, ops, force=args.force)
         with engine_state.DomainLock(args.run_dir, domid):
             output = unplug.describe(unplug.unplug_if_allowed(args.run_dir, domid, ops), arguments.guest_of(args))

@@ -114,7 +114,7 @@ class CommonOptions(DaemonOptions):
     hypervisor: str = setting(
         choice("auto", "embedded", "xen"), "auto", "hypervisor backend; auto: xen on a Xen host, otherwise embedded"
     )
-    unsafe_untested_xen: bool = setting(switch(), "no", "allow a Xen version that this release was not tested with")
+    unsafe_untested_xen: bool = setting(switch(), "no", "skip the self-test of a Xen release not tested in the lab")
     fence_command: tuple[str, ...] | None = setting(
         command(),
         "",

@@ -52,7 +52,7 @@ class UnsafeOptions:
 
     disk: bool  # --unsafe-disk: writable disks, which are not replicated
     output: bool  # --unsafe-output: vifs whose output cannot be buffered
-    untested: bool  # --unsafe-untested-xen: a Xen release that the backend was not tested on
+    untested: bool  # --unsafe-untested-xen: a Xen release that is neither tested in the lab nor self-tested
     settings: tuple[str, ...] = ()  # a secondary's allow-guest-settings (toolstack/permissions.py)
 
 
@@ -357,7 +357,9 @@ class Hypervisor(Protocol):
     # ------------------------------------------------------------ replicas
 
     def require_secondary_host(self) -> None:
-        """Raise UsageError if this host's configuration is unsuitable for a secondary."""
+        """Raise UsageError if this host's configuration is unsuitable for a secondary, and HypervisorError if its
+        hypervisor is untested.
+        """
         ...
 
     def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:

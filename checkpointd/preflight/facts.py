@@ -94,7 +94,8 @@ class Facts:
     # "xen" or "embedded". The checks are pure, and many apply only to Xen: its version, CPU policies, vNUMA.
     hypervisor: str
     release: str  # of checkpointd
-    tested: tuple[str, ...]  # the Xen versions that this release was tested with
+    tested: tuple[str, ...]  # the Xen versions that this release was tested with in the lab
+    self_test_error: CheckpointdError | None = field(default=None, kw_only=True)  # of any other version
     may_call_xen: bool = True  # this process may make hypercalls
     libraries: tuple[str, ...] = ()  # file names of Xen's libraries in this process
     native_error: CheckpointdError | None = None

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import socket
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
@@ -30,7 +28,7 @@ from checkpointd.hypervisor.base import EndReason, UnsafeOptions
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
-from checkpointd.hypervisor.xen import inspection, versions
+from checkpointd.hypervisor.xen import inspection, libraries, versions
 from checkpointd.hypervisor.xen.devices import devices_of
 from checkpointd.net import shared_link
 from checkpointd.preflight.client import TIMEOUT, query_secondary
@@ -45,14 +43,13 @@ from checkpointd.wire.messages import CheckRequest
 from checkpointd.wire.sockets import new_context
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from checkpointd.ha.ownership import PeerAddress
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
     from checkpointd.preflight.facts import PeerFacts
 
 NIL_UUID: Final = str(UUID(int=0))  # sent in CHECK if the guest was not found
-
-# The Xen libraries that the backend calls (hypervisor/xen/csrc/libs.c), without their dependencies.
-_LIBRARY: Final = re.compile(r"/(libxen(?:ctrl|guest|foreignmemory|evtchn|devicemodel|store)\.so[.\d]*)$", re.MULTILINE)
 
 
 def gather(options: PrimaryOptions, timeout: float = TIMEOUT, *, in_cluster: bool = False) -> Facts:
@@ -114,22 +111,31 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
     generations: tuple[str, ...] = ()
     try:
         facts = replace(facts, capacity=measure(kind))
-        # Accept any Xen version here. The checks report whether it is tested.
+        # Accept any Xen version here. The checks report the result of its self-test.
         allow = UnsafeOptions(disk=True, output=True, untested=True)
         hypervisor = choose_hypervisor(kind, options.run_dir, options.namespace, allow)
     except CheckpointdError as error:
         facts = replace(facts, hypervisor_error=error)
     else:
-        libraries = xen_libraries() if kind == "xen" else ()
-        facts = replace(facts, libraries=libraries, domain=_domain(hypervisor, options))
+        names = sorted(path.name for path in libraries.loaded()) if kind == "xen" else []
+        facts = replace(facts, libraries=tuple(names), domain=_domain(hypervisor, options))
+        if kind == "xen":
+            facts = replace(facts, self_test_error=_self_test(options.run_dir))
         if isinstance(facts.domain, DomainFacts):
             generations = _generations(hypervisor, options.state_dir, facts.domain.info)
     return facts, generations
 
 
-def xen_libraries(maps: Path = Path("/proc/self/maps")) -> tuple[str, ...]:
-    """Return the names of the files from which this process has loaded Xen's libraries."""
-    return tuple(sorted(set(_LIBRARY.findall(maps.read_text(encoding="utf-8", errors="replace")))))
+def _self_test(run_dir: Path) -> CheckpointdError | None:
+    """Return why the running Xen is untested. May run the self-test."""
+    from checkpointd.hypervisor.xen import lib
+    from checkpointd.hypervisor.xen.scratch import evidence
+
+    try:
+        evidence.require(lib.open_libs(), versions.running(), run_dir)
+    except CheckpointdError as error:
+        return error
+    return None
 
 
 # -------------------------------------------------------------------- the guest
@@ -179,7 +185,7 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
     from checkpointd.hypervisor.xen.toolstack import autostart, xl
     from checkpointd.hypervisor.xen.vifs import obstacles_for, policers_for
 
-    libs = lib.open_libs(untested=True)
+    libs = lib.open_libs()
     left = engine_state.load(run_dir, info.domid)
     engine = EngineFacts(left.engine.pid, left.engine_running) if left else None
     attached = engine is not None and engine.alive

@@ -16,19 +16,7 @@ from checkpointd.hypervisor.xen.devices import DISK, NETWORK, PASSTHROUGH, check
 from checkpointd.hypervisor.xen.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.preflight.peer_checks import check_secondary
-from checkpointd.preflight.result import (
-    MIB,
-    PER_PFN,
-    CheckResult,
-    Verdict,
-    check_xen_version,
-    failed,
-    mib,
-    ok,
-    refused,
-    unknown,
-    warning,
-)
+from checkpointd.preflight.result import MIB, PER_PFN, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
 
 if TYPE_CHECKING:
@@ -98,10 +86,21 @@ def _software(facts: Facts) -> Iterator[CheckResult]:
     elif facts.hypervisor != "xen":
         yield ok("hypervisor", "Embedded: guests are processes on this host.")
     elif not isinstance(facts.capacity, CheckpointdError | None):
-        allowed = facts.config.unsafe_untested_xen
-        yield check_xen_version(
-            "hypervisor", facts.capacity.xen, facts.tested, allowed=allowed, libraries=facts.libraries
-        )
+        yield _xen(facts.capacity.xen, facts)
+
+
+def _xen(version: str, facts: Facts) -> CheckResult:
+    """Report the evidence that the backend works on this host's Xen."""
+    name = "hypervisor"
+    libraries = f" Libraries: {', '.join(facts.libraries)}." if facts.libraries else ""
+    if version in facts.tested:
+        return ok(name, f"Xen {version} was tested in the lab.{libraries}")
+    if not facts.self_test_error:
+        return ok(name, f"Xen {version} was self-tested on this host, but not tested in the lab.{libraries}")
+    message = f"{facts.self_test_error}{libraries}"
+    if facts.config.unsafe_untested_xen:
+        return warning(name, "untested-xen", message, "Allowed by --unsafe-untested-xen.")
+    return refused(name, "untested-xen", message, "To accept the risk of a corrupt replica, set --unsafe-untested-xen.")
 
 
 def _guest(domain: DomainFacts, facts: Facts) -> Iterator[CheckResult]:

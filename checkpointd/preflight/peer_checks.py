@@ -7,17 +7,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.capacity import secondary_vm_memory
-from checkpointd.preflight.result import (
-    MIB,
-    PER_PFN,
-    CheckResult,
-    check_xen_version,
-    mib,
-    ok,
-    refused,
-    unknown,
-    warning,
-)
+from checkpointd.preflight.result import MIB, PER_PFN, CheckResult, mib, ok, refused, unknown, warning
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import CheckpointdError, FenceError, RefusedError, SplitBrainError, WireError
 from checkpointd.wire.messages import CheckReply, FenceStatus, parse_words
@@ -111,7 +101,13 @@ def _versions(reply: CheckReply, facts: Facts) -> CheckResult:
             "guest only on the same or a later version.",
             "Upgrade the other host.",
         )
-    return check_xen_version(name, reply.xen, facts.tested, allowed=facts.config.unsafe_untested_xen)
+    if reply.xen in facts.tested:
+        return ok(name, f"Xen {reply.xen} on the other host was tested in the lab.")
+    return ok(
+        name,
+        f"Xen {reply.xen} on the other host was not tested in the lab. A secondary starts on it only after a "
+        "self-test, or with --unsafe-untested-xen.",
+    )
 
 
 def parse_version(text: str) -> tuple[int, ...]:

@@ -59,18 +59,3 @@ def failed(name: str, error: CheckpointdError) -> CheckResult:
 def mib(nbytes: int) -> str:
     """Format a size in MiB, rounded up."""
     return f"{-(-nbytes // MIB)} MiB"
-
-
-def check_xen_version(
-    name: str, version: str, tested: tuple[str, ...], *, allowed: bool, libraries: tuple[str, ...] = ()
-) -> CheckResult:
-    """Check that a host's Xen version is tested. `allowed`: --unsafe-untested-xen. `libraries`: file names to show."""
-    found = f" Libraries: {', '.join(libraries)}." if libraries else ""
-    if version in tested:
-        return ok(name, f"Xen {version} is supported.{found}")
-    message = f"Xen {version} is untested. This release was tested with {' and '.join(tested)}.{found}"
-    if allowed:
-        return warning(name, "untested-xen", message, "Allowed by --unsafe-untested-xen.")
-    return refused(
-        name, "untested-xen", message, "Use a tested version, or accept the risk with --unsafe-untested-xen."
-    )

@@ -108,14 +108,16 @@ EQUAL(sizeof(struct our_msr_entry), sizeof(xen_msr_entry_t));
 MEMBER(struct our_msr_entry, index, xen_msr_entry_t, idx);
 MEMBER(struct our_msr_entry, value, xen_msr_entry_t, val);
 
-/* ------------------------------------------------------------ resume.c, hypercall.c, p2m.c and colo/context.py */
+/* ------------------------------------------------------------ resume.c, hypercall.c, p2m.c, colo/context.py, scratch/ */
 
 _Static_assert(sizeof(vcpu_guest_context_t) <= 2 * XC_PAGE_SIZE, "a vCPU's context exceeds CONTEXT_PAGES");
 AT(vcpu_guest_context_t, user_regs.rax, 600, 8);
 
 EQUAL(2, HVM_SAVE_CODE(CPU));
 _Static_assert(sizeof(struct hvm_hw_cpu) <= 4096, "a vCPU's record exceeds RECORD_MAX");
+AT(struct hvm_hw_cpu, rbp, 544, 8);
 AT(struct hvm_hw_cpu, rdi, 560, 8);
+AT(struct hvm_hw_cpu, cr3, 672, 8);
 AT(struct hvm_hw_cpu, cr4, 680, 8);
 AT(struct hvm_hw_cpu, cs_arbytes, 888, 4);
 EQUAL(20, CPU_MSR_CODE);

@@ -116,7 +116,6 @@ class XenDomain:
             run_dir,
             lock,
             disks=output_limit is not None and bool(info.disks),
-            untested=allow.untested,
             on_start=self._record_supervisor,
         )
         self._store = Xenstore(libs)

@@ -23,6 +23,7 @@ from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
+from checkpointd.hypervisor.xen.scratch import evidence
 from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.net import state as output_state
@@ -51,11 +52,11 @@ class XenHypervisor:
     creates_volumes = False
 
     def __init__(self, run_dir: Path, allow: UnsafeOptions) -> None:
-        """Open Xen's libraries. Raises HypervisorError outside dom0, or on an untested release unless it is allowed."""
+        """Open Xen's libraries. Raises HypervisorError outside dom0, or on an unsupported release."""
         self._run_dir = run_dir
         self._allow = allow
         self._version = versions.running()
-        self._libs = open_libs(untested=allow.untested)
+        self._libs = open_libs()
         self._domains: LocalXenDomains | None = None  # see _xl_domains()
         self._builders = threading.Semaphore(BUILDERS)  # shared by the restorers of all guests
         self._last = LastDomains(run_dir / "xen")
@@ -121,6 +122,7 @@ class XenHypervisor:
                     f"Domain {domid} ({info.name}) is still being migrated to this host. Try again when it is running."
                 )
             self._refuse(info, late=bool(late))
+            self._require_evidence()
             return XenDomain(info, self._libs, self._run_dir, lock, self._allow, output_limit=output_limit, late=late)
         except BaseException:
             lock.close()
@@ -195,7 +197,7 @@ class XenHypervisor:
             self._xl_domains().pause(info.domid)
 
     def resume(self, info: DomainInfo) -> None:
-        with closing(cleanup.XenDomainOps(untested=self._allow.untested)) as ops:
+        with closing(cleanup.XenDomainOps()) as ops:
             cleanup.recover(self._run_dir, info.domid, ops, timeout=0)  # refuses while an engine is attached
             if self._is_suspended(info.domid):  # after a handover, no state file names the engine
                 cleanup.recover(self._run_dir, info.domid, ops, force=True, timeout=0)
@@ -235,6 +237,7 @@ class XenHypervisor:
 
     def require_secondary_host(self) -> None:
         requirements.require_fixed_dom0()
+        self._require_evidence()
 
     def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
         with closing(Xenstore(self._libs)) as store:
@@ -289,6 +292,11 @@ class XenHypervisor:
 
     # ------------------------------------------------------------ internals
 
+    def _require_evidence(self) -> None:
+        """Only checkpoints and replicas need this. Queries and the recovery of a guest must work on any release."""
+        if not self._allow.untested:
+            evidence.require(self._libs, self._version, self._run_dir)
+
     def _list(self, *, ended: bool = False) -> Iterator[Any]:
         """Yield the `struct xen_dominfo *` of each running domain except dom0; with `ended`, of each terminated one."""
         return (info for info in each_domain(self._libs) if (end_reason(info.flags) is not None) == ended)
@@ -326,7 +334,7 @@ class XenHypervisor:
         left = engine_state.load(self._run_dir, domid)
         if left is None:
             return 0.0
-        ops = cleanup.XenDomainOps(untested=self._allow.untested)
+        ops = cleanup.XenDomainOps()
         try:
             late = cleanup.clean_up(self._run_dir, left, ops).late
             wait = 0.0 if left.supervisor_running else min(late, cleanup.LATE_SUSPEND)

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 __all__ = ["EMULATORS", "Xenstore", "check", "ffi", "lib", "open_libs"]
 
 EMULATORS = b"/var/run/xen"  # where libxl puts the sockets of device models
+# The start of the UUID of a scratch domain (scratch/domain.py). It is random, with the version digit 8 (custom).
+SCRATCH_PREFIX: Final = bytes.fromhex("c4ec6b01 5c7a 8c41")
 
 _SOURCES = Path(__file__).parent / "csrc"
 _COMMON = _SOURCES.parents[2] / "csrc"
@@ -53,28 +55,29 @@ def check(rc: int, failure: str) -> int:
     return rc
 
 
-def each_domain(libs: Any) -> Iterator[Any]:
-    """Yield the `struct xen_dominfo *` of each domain except dom0. The buffer is reused between iterations. Raises
-    HypervisorError.
+def each_domain(libs: Any, *, scratch: bool = False) -> Iterator[Any]:
+    """Yield the `struct xen_dominfo *` of each domain except dom0 and scratch domains; with `scratch`, of each scratch
+    domain. The buffer is reused between iterations. Raises HypervisorError.
     """
     info = ffi.new("struct xen_dominfo *")
     first = 1
     while (rc := lib.xen_domain_next(libs, first, info)) == 0:
-        yield info
+        if ffi.buffer(info.handle)[:].startswith(SCRATCH_PREFIX) == scratch:
+            yield info
         first = info.domain + 1
     if rc != -errno.ESRCH:
         check(rc, "Cannot list the Xen domains")
 
 
-def open_libs(*, untested: bool = False, directory: str = "") -> Any:
+def open_libs(*, directory: str = "") -> Any:
     """Open Xen's libraries and interfaces, and return the process-wide `struct xen_libs *`.
 
-    Raises HypervisorError without Xen or privileges, under XAPI, on an untested release (unless `untested`), if a
+    Raises HypervisorError without Xen or privileges, under XAPI, on a release before versions.OLDEST, if a
     library or function is missing, or if a structure has an unexpected layout. `directory`: the library path in tests.
     """
     version = versions.running()
     versions.refuse_xapi()
-    versions.require_tested(version, untested=untested)
+    versions.require_supported(version)
     with _lock:
         if directory not in _opened:
             _opened[directory] = _open(version, directory)

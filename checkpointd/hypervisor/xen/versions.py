@@ -1,7 +1,7 @@
-"""Detects dom0 and the running Xen release, and checks that the backend was tested on that release.
+"""Detects dom0 and the running Xen release, and lists the releases that are supported.
 
-libxenctrl and libxenguest have no stable ABI. The lab tests run on the releases listed here.
-Other releases are refused unless the operator allows them.
+libxenctrl and libxenguest have no stable ABI. So a release that the lab tests do not run on must pass a self-test on
+the host (scratch/evidence.py).
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from checkpointd.util.errors import HypervisorError
 
+OLDEST = (4, 17)  # the first release whose headers were compared with csrc/libs.h
 TESTED = ((4, 17), (4, 20))  # Debian 12 and 13
 SYSFS = Path("/sys/hypervisor")  # Linux, Documentation/ABI/stable/sysfs-hypervisor-xen
 _XAPI_SYSTEMS = {"xcp-ng": "XCP-ng", "xenenterprise": "XenServer or XCP-ng"}  # by ID in os-release(5)
@@ -51,13 +52,12 @@ def running(sys_hypervisor: Path = SYSFS) -> XenVersion:
     return XenVersion(*numbers)
 
 
-def require_tested(version: XenVersion, *, untested: bool) -> None:
-    """Raise HypervisorError for an untested release, unless `untested` allows it."""
-    if not version.tested and not untested:
-        known = " and ".join(f"{major}.{minor}" for major, minor in TESTED)
+def require_supported(version: XenVersion) -> None:
+    """Raise HypervisorError for a release before OLDEST."""
+    if version < (oldest := XenVersion(*OLDEST)):
         raise HypervisorError(
-            f"checkpointd was not tested on Xen {version}. The tested releases are {known}. "
-            "Use one of those, or accept the risk with --unsafe-untested-xen."
+            f"Xen {version} is older than {oldest}, so checkpointd cannot use its libraries. Upgrade Xen, and check "
+            "the running release with `xl info xen_version`."
         )
 
 

@@ -55,23 +55,6 @@ def test_recover_dead_engine_cleans_up_once(
     assert "no engine has left any state" in capsys.readouterr().out
 
 
-def test_recover_on_untested_xen_is_allowed_unless_forced(
-    tmp_path: Path, domain: FileDomain, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The systemd unit passes only the guest's UUID, whatever options its engine had."""
-    calls = []
-
-    def ops(*, untested: bool) -> FileDomain:
-        calls.append(untested)
-        return domain
-
-    monkeypatch.setattr(cleanup, "XenDomainOps", ops)
-    engine_state.store(tmp_path, DEAD)
-    run(tmp_path, "--uuid", UUID)
-    run(tmp_path, "--domid", str(DOMID), "--force")
-    assert calls == [True, False]
-
-
 @pytest.mark.parametrize(("may_unplug", "text"), [(True, "Unblocked the guest's"), (False, "output stays blocked")])
 def test_recover_unplugs_output_only_if_allowed(
     tmp_path: Path,

@@ -21,7 +21,6 @@ from checkpointd.hypervisor.xen.eligibility import BuildInfo
 from checkpointd.hypervisor.xen.restore import feed
 from checkpointd.preflight.client import clock_ahead
 from checkpointd.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
-from checkpointd.preflight.gather import xen_libraries
 from checkpointd.preflight.local_checks import exit_code, run_checks
 from checkpointd.preflight.peer_checks import XL_ROUNDS
 from checkpointd.preflight.result import CheckResult, Verdict
@@ -306,9 +305,18 @@ def test_absent_passthrough_and_disk_are_listed() -> None:
     assert result_of(with_guest(devices=(disk(),)), "passthrough").verdict is Verdict.OK
 
 
+def test_hypervisor_line_distinguishes_lab_and_self_test() -> None:
+    assert "4.17 was tested in the lab" in result_of(GOOD, "hypervisor").message
+    found = result_of(replace(GOOD, capacity=replace(CAPACITY, xen="4.19"), peer=None), "hypervisor")
+    assert (found.verdict, "self-tested on this host" in found.message) == (Verdict.OK, True)
+    peer = result_of(with_peer(xen="4.22"), "versions")
+    assert (peer.verdict, "not tested in the lab" in peer.message) == (Verdict.OK, True)
+
+
 def test_untested_xen_is_refused_unless_allowed() -> None:
-    facts = replace(GOOD, capacity=replace(CAPACITY, xen="4.19"), peer=None)
-    assert "4.17 and 4.20" in is_refused(facts, "hypervisor").message
+    failure = HypervisorError("The dirty log misses a write.")
+    facts = replace(GOOD, capacity=replace(CAPACITY, xen="4.19"), peer=None, self_test_error=failure)
+    assert str(failure) in is_refused(facts, "hypervisor").message
     demanded = replace(facts, config=replace(CONFIG, unsafe_untested_xen=True))
     assert result_of(demanded, "hypervisor").verdict is Verdict.WARNING
 
@@ -318,20 +326,6 @@ def test_loaded_libraries_are_listed_with_the_xen_version() -> None:
     assert "4.17" in result_of(facts, "hypervisor").message
     assert "libxenctrl.so.4.17, libxenstore.so.4.0" in result_of(facts, "hypervisor").message
     assert "libxenctrl" not in result_of(facts, "versions").message  # the other host's libraries are unknown
-
-
-def test_xen_libraries_are_read_from_the_process_maps(tmp_path: Path) -> None:
-    maps = tmp_path / "maps"
-    lib = "/usr/lib/x86_64-linux-gnu"
-    maps.write_text(
-        f"7f00-7f01 r--p 00000000 fe:01 11      {lib}/libxenstore.so.4.0\n"
-        f"7f02-7f03 r--p 00000000 fe:01 12      {lib}/libxenctrl.so.4.17\n"
-        f"7f03-7f04 r-xp 00001000 fe:01 12      {lib}/libxenctrl.so.4.17\n"
-        f"7f05-7f06 r-xp 00001000 fe:01 13      {lib}/libxentoollog.so.1.0\n"
-        f"7f07-7f08 r-xp 00001000 fe:01 14      {lib}/libc.so.6\n"
-        "7f09-7f0a rw-p 00000000 00:00 0\n"
-    )
-    assert xen_libraries(maps) == ("libxenctrl.so.4.17", "libxenstore.so.4.0")
 
 
 def test_peer_xen_must_not_be_older() -> None:

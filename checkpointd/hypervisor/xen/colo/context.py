@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _DESCRIPTOR = struct.Struct("<HHI")  # struct hvm_save_descriptor: type, vCPU, length
 _MSR_COUNT = struct.Struct("<I4x")  # the start of struct hvm_msr
 _MSR = struct.Struct("<I4xQ")  # index, value
-_END, _MSRS = 0, 20  # HVM_SAVE_CODE(END), CPU_MSR_CODE
+_END, CPU_RECORD, _MSRS = 0, 2, 20  # HVM_SAVE_CODE(END), HVM_SAVE_CODE(CPU), CPU_MSR_CODE
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,19 +63,19 @@ def with_msrs_cleared(context: bytes, current: bytes) -> bytes:
     do: Xen rejects those that are not in the guest's CPU policy.
     """
     cleared = b""
-    for kind, vcpu, body in _entries(current):
+    for kind, vcpu, body in entries(current):
         if kind == _MSRS:
             zeros = [_MSR.pack(index, 0) for index, _ in _MSR.iter_unpack(body[_MSR_COUNT.size :])]
             entry = _MSR_COUNT.pack(len(zeros)) + b"".join(zeros)
             cleared += _DESCRIPTOR.pack(_MSRS, vcpu, len(entry)) + entry
-    for _, _, header in _entries(context):  # the header must stay first
+    for _, _, header in entries(context):  # the header must stay first
         at = _DESCRIPTOR.size + len(header)
         return context[:at] + cleared + context[at:]
     raise _malformed("HVM_CONTEXT is empty")
 
 
-def _entries(context: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the type, vCPU and body of each entry."""
+def entries(context: bytes) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the type, vCPU and body of each entry of an HVM context. Raises HypervisorError."""
     at = 0
     while at + _DESCRIPTOR.size <= len(context):
         kind, vcpu, length = _DESCRIPTOR.unpack_from(context, at)
@@ -89,6 +89,6 @@ def _entries(context: bytes) -> Iterator[tuple[int, int, bytes]]:
 
 def _malformed(why: str) -> HypervisorError:
     return HypervisorError(
-        f"The checkpoint cannot be loaded into the secondary VM: {why}. Report this as a bug, with the archive from "
+        f"The checkpoint cannot be loaded into a domain: {why}. Report this as a bug, with the archive from "
         "`checkpointd diagnose`."
     )

@@ -47,7 +47,7 @@ class VmHost:
 
     @property
     def libs(self) -> Any:
-        return open_libs(untested=True)  # they are open already, so the release has been accepted
+        return open_libs()
 
     @property
     def incoming_files(self) -> IncomingFiles:

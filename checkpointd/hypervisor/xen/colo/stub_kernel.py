@@ -22,8 +22,8 @@ _LOAD, _NOTE = 1, 4
 _READ, _READ_EXECUTE = 4, 5
 
 
-def stub_kernel() -> bytes:
-    """Return the content of the file for `kernel=` in the shell's configuration."""
+def stub_kernel(program: bytes = _CODE) -> bytes:
+    """Return the content of the file for `kernel=` in the shell's configuration. `program`: 32-bit machine code."""
     note = struct.pack("<III4sI", 4, 4, _PHYS32_ENTRY, b"Xen", _ADDRESS)
     note_at = _FILE_HEADER.size + 2 * _SEGMENT.size
     code_at = note_at + len(note)
@@ -31,6 +31,6 @@ def stub_kernel() -> bytes:
         *(_IDENT, _EXECUTABLE, _I386, 1, _ADDRESS, _FILE_HEADER.size, 0, 0),
         *(_FILE_HEADER.size, _SEGMENT.size, 2, _SECTION_SIZE, 0, 0),
     )
-    code = _SEGMENT.pack(_LOAD, code_at, _ADDRESS, _ADDRESS, len(_CODE), len(_CODE), _READ_EXECUTE, 4)
+    code = _SEGMENT.pack(_LOAD, code_at, _ADDRESS, _ADDRESS, len(program), len(program), _READ_EXECUTE, 4)
     notes = _SEGMENT.pack(_NOTE, note_at, 0, 0, len(note), 0, _READ, 4)
-    return b"".join((header, code, notes, note, _CODE)).ljust(_MIN_SIZE, b"\0")
+    return b"".join((header, code, notes, note, program)).ljust(_MIN_SIZE, b"\0")

@@ -106,7 +106,7 @@ class XenDomainOps:
     `emulator_timeout`: seconds that resume() waits for a device model. The next call continues the same request.
     """
 
-    def __init__(self, *, untested: bool = False, emulator_timeout: float = EMULATOR_TIMEOUT) -> None:
+    def __init__(self, *, emulator_timeout: float = EMULATOR_TIMEOUT) -> None:
         from checkpointd.hypervisor.xen import lib as xen
 
         self._xen = xen
@@ -116,7 +116,7 @@ class XenDomainOps:
         self._writes = 0  # watch events that query() has read and _written() has not counted yet
         self._foreign_request = False  # another tool has requested a suspend of that domain
         self._monitor = xen.ffi.new("struct xen_qmp *", {"fd": -1})  # of a device model that is being resumed
-        self._libs: Any = xen.open_libs(untested=untested)
+        self._libs: Any = xen.open_libs()
         self._store = xen.Xenstore(self._libs)
 
     def query(self, domid: int) -> DomainState | None:

@@ -388,7 +388,6 @@ def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None, device
     parser.add_argument("--timeout", type=float, required=True, help="heartbeat timeout in seconds")
     parser.add_argument("--lock", type=int, help="the engine's descriptor of the domain's lock")
     parser.add_argument("--disks", action="store_true", help="also supervise the guest's NBD server")
-    parser.add_argument("--untested", action="store_true")
     args = parser.parse_args(argv)
     for number in (signal.SIGHUP, signal.SIGINT):  # sent by the terminal that the engine was started from
         signal.signal(number, signal.SIG_IGN)
@@ -408,7 +407,7 @@ def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevi
         context = new_context()
         stack.callback(context.term)
         if ops is None:
-            xen = cleanup.XenDomainOps(untested=args.untested, emulator_timeout=EMULATOR_TIMEOUT)
+            xen = cleanup.XenDomainOps(emulator_timeout=EMULATOR_TIMEOUT)
             ops = stack.enter_context(contextlib.closing(xen))
         connect = partial(_connect, context)
         monitor = EngineMonitor(

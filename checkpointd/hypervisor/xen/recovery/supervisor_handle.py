@@ -53,7 +53,6 @@ class SupervisorHandle:
         lock: DomainLock,
         *,
         disks: bool = False,
-        untested: bool = False,
         timeout: float = HEARTBEAT_TIMEOUT,
         command: Sequence[str] = PROGRAM,
         on_start: Callable[[int], object] = lambda pid: None,
@@ -67,7 +66,6 @@ class SupervisorHandle:
             *("--domid", str(domid), "--uuid", uuid, "--engine", str(engine.pid), "--started", str(engine.start_time)),
             *("--run-dir", str(run_dir), "--timeout", str(timeout)),
             *["--disks"] * disks,
-            *["--untested"] * untested,
         ]
         self._disks = disks
         self._domain_lock = lock

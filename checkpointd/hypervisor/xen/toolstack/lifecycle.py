@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+# Runs a command as a separate unit. Processes that outlive it, such as a QEMU disk backend, belong to the guest and
+# must not be killed.
+AS_UNIT: Final = ("systemd-run", "--quiet", "--pipe", "--wait", "--collect", "--property=KillMode=process")
 # s; how long to wait for xl's monitor process or libvirt, which act as soon as xenstored reports the shutdown. Short,
 # because the guest is down in the meantime, but long enough for a busy dom0.
 MONITOR_TIMEOUT: Final = 3.0
@@ -237,6 +240,11 @@ def create(config: str) -> None:
     run(module_command(_RECREATE), config)
 
 
+def runs_as_unit() -> bool:
+    """Return whether this process is part of a systemd unit, and can start another with AS_UNIT."""
+    return "INVOCATION_ID" in os.environ and shutil.which("systemd-run") is not None
+
+
 def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIMEOUT, unit: bool | None = None) -> str:
     """Run `command` with `text` as its input, and return its output. Raises HypervisorError if it fails or exceeds
     `limit` s.
@@ -245,15 +253,13 @@ def run(command: Sequence[str], text: str = "", *, limit: float = TOOLSTACK_TIME
     must outlive this process, and may write to paths that are read-only for this unit.
     """
     if unit is None:
-        unit = "INVOCATION_ID" in os.environ and shutil.which("systemd-run") is not None
-    # Processes that outlive the command, such as a QEMU disk backend, belong to the guest and must not be killed.
-    wrapped = (*("systemd-run", "--quiet", "--pipe", "--wait", "--collect", "--property=KillMode=process"), *command)
+        unit = runs_as_unit()
     words = " ".join(command)
     # Use files, because a process that outlives the command would keep a pipe open.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         try:
             done = subprocess.run(
-                wrapped if unit else command,
+                (*AS_UNIT, *command) if unit else command,
                 input=text.encode(),
                 stdout=output,
                 stderr=errors,

@@ -68,7 +68,7 @@ def main() -> int:
     args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     try:
-        libs = open_libs(untested=True)  # the secondary has accepted this release
+        libs = open_libs()
 
         def is_ours(domid: int) -> bool:
             exists = lib.xen_domain_state(libs, domid, ffi.new("struct xen_dominfo *")) == 0

@@ -52,20 +52,18 @@ def test_running_without_xen_raises(tmp_path: Path, files: dict[str, str]) -> No
 
 
 @pytest.mark.parametrize("system", ["xcp-ng", "xenenterprise"])
-def test_xapi_host_is_refused_even_with_unsafe_option(monkeypatch: pytest.MonkeyPatch, system: str) -> None:
+def test_xapi_host_is_refused(monkeypatch: pytest.MonkeyPatch, system: str) -> None:
     monkeypatch.setattr(versions, "running", lambda: versions.XenVersion(4, 17))
     monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"ID": system})
     with pytest.raises(HypervisorError, match=r"XCP-ng.*xenopsd shuts down"):
-        open_libs(untested=True)
+        open_libs()
 
 
-def test_untested_release_needs_unsafe_option() -> None:
-    unknown = versions.XenVersion(4, 99)
-    with pytest.raises(HypervisorError, match=r"4\.17 and 4\.20.*--unsafe-untested-xen"):
-        versions.require_tested(unknown, untested=False)
-    versions.require_tested(unknown, untested=True)
-    for major, minor in versions.TESTED:
-        versions.require_tested(versions.XenVersion(major, minor), untested=False)
+def test_release_before_the_oldest_is_refused() -> None:
+    with pytest.raises(HypervisorError, match=r"4\.9 is older than 4\.17"):
+        versions.require_supported(versions.XenVersion(4, 9))
+    for release in ((4, 17), (4, 99), (5, 0)):
+        versions.require_supported(versions.XenVersion(*release))
 
 
 @pytest.mark.parametrize("missing", ["libxenctrl.so.4.17", "xc_interface_open"])
