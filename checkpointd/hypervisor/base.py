@@ -520,6 +520,22 @@ class Restorer(Protocol):
     Only status(), check_can_restore(), unverified() and problem() are thread-safe.
     """
 
+    def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
+        """Prepare check_context() for the guest of a new session. Never blocks. Raises UnsupportedGuestError if
+        check_context() has rejected the same domain before.
+        """
+        ...
+
+    def check_context(self, records: bytes) -> None:
+        """Check that the hypervisor can load the guest's state. Called with the tail records of each epoch before its
+        ack. Only a session's first call may block, for about a second. Raises UnsupportedGuestError.
+        """
+        ...
+
+    def cancel_context_check(self) -> None:
+        """Free what start_context_check() has prepared. Never blocks or fails."""
+        ...
+
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         """Set the guest's description and static records, which apply to all epochs until the next call."""
         ...

@@ -118,6 +118,13 @@ class DisksUnusable(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class ContextRejected(SessionEvent):
+    """The hypervisor of this host has rejected the guest's state in an earlier session, so a failover would fail."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class StorageStalled(SessionEvent):
     """I/O to a volume hangs. Reported only after a message from the primary, because it may invalidate the replica."""
 

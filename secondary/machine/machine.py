@@ -154,6 +154,8 @@ class SecondaryMachine(MachineState):
                 self._emit(ev.Alarm(problem))
             case ev.DisksUnusable():
                 self._on_disks_unusable(event)
+            case ev.ContextRejected():
+                self._on_context_rejected(event)
             case ev.StorageStalled():
                 self._on_storage_stalled(event)
             case ev.OutOfSpace(_, error):
@@ -415,16 +417,24 @@ class SecondaryMachine(MachineState):
         self._request_resync()
 
     def _on_disks_unusable(self, event: ev.DisksUnusable) -> None:
-        """End the session. The primary is first informed that there is no replica, so that it unblocks the output."""
+        code = "storage" if event.temporary else event.code
+        # The code "storage" already implies that there is no replica.
+        self._end_session(event.session, problems.disks_unusable(event.text), code, ack_hello=not event.temporary)
+
+    def _on_context_rejected(self, event: ev.ContextRejected) -> None:
+        unanswered = self.session.delayed_replies is not None  # the HELLO of a guest without disks has its reply
+        self._end_session(event.session, problems.context_rejected(event.text), "hypervisor", ack_hello=unanswered)
+
+    def _end_session(self, session: int, reason: Problem, code: str, *, ack_hello: bool) -> None:
+        """Refuse the session. `ack_hello`: first report that there is no replica, so that output is unblocked."""
         self.session.delayed_replies = None
-        reason = problems.disks_unusable(event.text)
         self._emit(ev.Alarm(reason))
         if self.state in REPLICATING:
             self._invalidate(reason)
             self._require_resync(reason)
-            if not event.temporary:  # the code "storage" already implies that there is no replica
-                self._reply(ev.SendHelloAck(event.session, 0, None))
-            self._refuse(event.session, replace(reason, code="storage" if event.temporary else event.code))
+            if ack_hello:
+                self._reply(ev.SendHelloAck(session, 0, None))
+            self._refuse(session, replace(reason, code=code))
 
     def _on_storage_stalled(self, event: ev.StorageStalled) -> None:
         """End a session that hung storage blocks, so that the guest's output does not wait for it."""

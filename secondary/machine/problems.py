@@ -82,6 +82,10 @@ def disks_unusable(error: str) -> Problem:
     return Problem("disks-unusable", error)
 
 
+def context_rejected(error: str) -> Problem:
+    return Problem("context-rejected", error)
+
+
 def out_of_space(error: str) -> Problem:
     return Problem("out-of-space", f"{sentence(error)} There is no replica until the current sync completes.")
 

@@ -10,12 +10,13 @@ from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeErro
 from checkpointd.secondary.guest.jobs import ignore_result
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.problems import sentence
+from checkpointd.secondary.machine.problems import context_rejected, sentence
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.content import Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica import NoSpaceError
 from checkpointd.util import failpoints
+from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 # Frames queued for the replica thread. With one, that thread would wait for the busy server thread after each frame.
 # Without a limit, frames of a discarded part would stay in memory while the replica thread is busy (invariant 6).
 PREFETCH_DEPTH = 4
+# The errors of ReplicaWorker.admit().
+_NOT_ADMITTED = (NoSpaceError, DeltaBaseError, JournalFullError, TooLargeError, DiskError, UnsupportedGuestError)
 
 
 class Prefetcher:
@@ -233,7 +236,7 @@ class EpochReceiver:
         def admit() -> CheckpointdError | None:
             try:
                 self._worker.admit(part)
-            except (NoSpaceError, DeltaBaseError, JournalFullError, TooLargeError, DiskError) as error:
+            except _NOT_ADMITTED as error:
                 return error
             return None
 
@@ -246,6 +249,10 @@ class EpochReceiver:
         elif isinstance(error, DiskError) and awaited:
             part.memory.release()
             self._handle(ev.ReplicaDamaged(Problem("disk-write-failed", str(error))))
+        elif isinstance(error, UnsupportedGuestError) and awaited:
+            part.memory.release()
+            # The request for a resync makes the primary unblock its output. Its next session is refused.
+            self._handle(ev.ReplicaDamaged(context_rejected(str(error))))
         elif error is not None:
             self._reject(session, part, error)
         elif not awaited:

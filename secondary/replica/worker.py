@@ -22,6 +22,7 @@ from checkpointd.secondary.colo.instance import VmEndedError, VmInstance
 from checkpointd.secondary.machine.events import (
     CommitDone,
     CommitFailed,
+    ContextRejected,
     DisksUnusable,
     GuestStarted,
     RelinquishDone,
@@ -29,12 +30,18 @@ from checkpointd.secondary.machine.events import (
     StartFailed,
 )
 from checkpointd.secondary.machine.problems import vm_lost_in_promotion
-from checkpointd.secondary.receive.content import PROGRESS, UNCHANGED, WRITES
+from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, UNCHANGED, WRITES
 from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, SplitBrainError, StateError, VolumeSizeError
+from checkpointd.util.errors import (
+    CheckpointdError,
+    SplitBrainError,
+    StateError,
+    UnsupportedGuestError,
+    VolumeSizeError,
+)
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -144,7 +151,7 @@ class ReplicaWorker:
 
     # ------------------------------------------------------------ on the replica thread
 
-    def start_session(self, hello: Hello, address: str) -> DisksUnusable | None:
+    def start_session(self, hello: Hello, address: str) -> DisksUnusable | ContextRejected | None:
         """Start a session with the primary at `address`, and open the disks. The session's key applies immediately, its
         description from its first commit.
         """
@@ -166,6 +173,10 @@ class ReplicaWorker:
             self.disks.refuse()
             code = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
             return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
+        try:
+            self._restorer.start_context_check(hello.info, hello.static_records)  # now, to overlap the pre-copy
+        except UnsupportedGuestError as error:
+            return ContextRejected(hello.session, str(error))
         return None
 
     def sync(self) -> Problem | None:
@@ -178,10 +189,13 @@ class ReplicaWorker:
             self._replica.prefetch(epoch, content, self._key)
 
     def admit(self, part: Part) -> None:
-        """Decompress a complete part, and admit it to the disks and the replica. Raises DeltaBaseError. After
-        NoSpaceError or an error of GuestDisks.admit(), the same part may be admitted again.
+        """Decompress a complete part, and admit it to the disks and the replica. Raises DeltaBaseError, and
+        UnsupportedGuestError if this host could never start the guest. After NoSpaceError or an error of
+        GuestDisks.admit(), the same part may be admitted again.
         """
         assert self._key is not None, "a session has started"
+        if part.final:
+            self._restorer.check_context(part[CONTEXT])
         replica = self._ensure_replica()
         self.disks.admit(
             part.epoch,
@@ -280,6 +294,7 @@ class ReplicaWorker:
                 self._uuid,
                 problem,
             )
+        self._restorer.cancel_context_check()
         self._export()
         self._restorer.purge(self._uuid)
         self._close_replica(remove=True)
@@ -320,6 +335,7 @@ class ReplicaWorker:
 
     def start(self, term: int, *, paused: bool, secondary_vm: bool = False) -> GuestStarted | StartFailed:
         """Start the guest in the failover's `term`: from the replica, or by promoting the `secondary_vm`."""
+        self._restorer.cancel_context_check()  # of a session that has not completed an epoch
         try:
             if self._replica is None or self._committed is None:
                 return StartFailed("the replica is gone", self._clock())
@@ -467,6 +483,7 @@ class ReplicaWorker:
 
     def close(self) -> None:
         """Close the replica and the disks at the exit of the process."""
+        self._restorer.cancel_context_check()
         self._close_vm()
         if self._replica is not None:
             self._export()

@@ -54,6 +54,15 @@ class EmbeddedRestorer:
         self._incoming: EmbeddedIncoming | None = None
         self._vm: EmbeddedSecondaryVm | None = None
 
+    def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
+        """Do nothing: see check_context()."""
+
+    def check_context(self, records: bytes) -> None:
+        """Do nothing: the format of an embedded guest's state does not depend on the host."""
+
+    def cancel_context_check(self) -> None:
+        """Do nothing: see check_context()."""
+
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         """Do nothing: start() also receives the description."""
 

@@ -24,6 +24,7 @@ from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReserv
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.scratch import evidence
+from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.net import state as output_state
@@ -282,6 +283,7 @@ class XenHypervisor:
             failover_log,
             builders=self._builders,
             allowed=self._allow.settings,
+            context_check=ContextCheck(self._libs),
         )
 
     def _xl_domains(self) -> LocalXenDomains:

@@ -13,13 +13,14 @@ import pytest
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.secondary import service
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.receive.content import Part
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
-from checkpointd.util.errors import UsageError
+from checkpointd.util.errors import UnsupportedGuestError, UsageError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
@@ -39,6 +40,28 @@ def test_audit_mismatch_requests_resync(lab: SecondaryLab) -> None:
     assert again.wait(m.HelloAck).has_image is False
     again.protect(3)
     lab.secondary.wait_state(SecondaryState.STANDBY)
+
+
+@pytest.mark.parametrize("disks", [{}, {"xvda": 1 << 20}])
+def test_rejected_context_is_never_acked_and_the_next_session_is_refused(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, disks: dict[str, int]
+) -> None:
+    def reject(*_: object) -> None:
+        monkeypatch.setattr(EmbeddedRestorer, "start_context_check", reject)
+        raise UnsupportedGuestError("A record is too long.")
+
+    monkeypatch.setattr(EmbeddedRestorer, "check_context", reject)
+    for disk, size in disks.items():
+        (lab.secondary.hypervisor.disks / disk).write_bytes(bytes(size))
+    engine = lab.engine(info=replace(INFO, disks=disks))
+    engine.wait(m.HelloAck)
+    engine.send(engine.frames(1, {1: 5}))
+    assert "too long" in engine.wait(m.ResyncRequest).reason  # so the primary unblocks the guest's output
+    assert not any(isinstance(message, m.Ack) for message in engine.got)
+    again = lab.engine(session=8, info=replace(INFO, disks=disks))
+    assert again.wait(m.Refused).code == "hypervisor"
+    assert again.wait(m.HelloAck).replica_epoch is None
+    assert lab.secondary.wait_state(SecondaryState.INVALIDATED)["reason"]["code"] == "context-rejected"
 
 
 def test_late_hello_on_closed_connection_does_not_divert_replies(lab: SecondaryLab) -> None:

@@ -22,6 +22,7 @@ from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH, Feed
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import STDERR_TIMEOUT, XlReceiver, XlTimeouts
+from checkpointd.hypervisor.xen.scratch.context_check import UNVERIFIED
 from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, StateError
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, ReplicaView
     from checkpointd.hypervisor.xen.restore.receiver import DomainControl
+    from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 
 log = logging.getLogger(__name__)
 
@@ -93,14 +95,16 @@ class XlRestorer:
         clock: Callable[[], float] = time.monotonic,
         builders: threading.Semaphore | None = None,
         allowed: Sequence[str] = (),
+        context_check: ContextCheck | None = None,
     ) -> None:
         """`incoming_files`: RUN_DIR/xen, which is emptied at boot. `builders`: limits concurrent builds across all
-        guests. `allowed`: the secondary's allow-guest-settings.
+        guests. `allowed`: the secondary's allow-guest-settings. `context_check`: None accepts every context.
         """
         self._domains = domains
         self._vm_host = VmHost(domains, incoming_files, failover_log)
         self._vm: XenSecondaryVm | None = None  # the last one; there is no warm domain until it is closed
         self._allowed = allowed
+        self._context_check = context_check
         self._incoming_files = IncomingFiles(incoming_files)
         self._failover_log = failover_log
         self._limits = limits or XlTimeouts()
@@ -113,6 +117,18 @@ class XlRestorer:
         self._failed_feeds = 0  # consecutive feeds that failed before xl had applied an epoch
         self._last_error = ""  # of the last failed feed
         self.alarm: Problem | None = None  # why there is no warm domain; cleared by the next feed
+
+    def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
+        if self._context_check is not None:
+            self._context_check.start(info, static_records)
+
+    def check_context(self, records: bytes) -> None:
+        if self._context_check is not None:
+            self._context_check.finish(records)
+
+    def cancel_context_check(self) -> None:
+        if self._context_check is not None:
+            self._context_check.cancel()
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         if (info, static_records) != (self._info, self._static):
@@ -201,7 +217,8 @@ class XlRestorer:
         return requirements.check_can_restore(str(info.config["xl"]), self._allowed)
 
     def unverified(self, info: DomainInfo) -> list[str]:
-        return requirements.unverified(str(info.config["xl"]))
+        skipped = self._context_check is not None and self._context_check.unverified
+        return requirements.unverified(str(info.config["xl"])) + [UNVERIFIED] * skipped
 
     def problem(self) -> Problem | None:
         feed = self._feed

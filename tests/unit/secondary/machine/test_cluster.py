@@ -53,6 +53,7 @@ def requests(session: int = 1, term: int = 1) -> list[ev.SecondaryEvent]:
         ev.EndReceived(session, EndReason.POWEROFF),
         ev.EngineLostReceived(session, True, "", 0),
         ev.DisksUnusable(session, "gone", temporary=True),
+        ev.ContextRejected(session, "too long"),
         ev.DisksFlushed(session, None),
         ev.OutOfSpace(session, "full"),
         ev.ExitRequested(0, may_request=True),

@@ -58,7 +58,8 @@ class Secondary:
         anything: Any = SimpleNamespace(submit=lambda work, then: self.jobs.append((work, then)))
         nothing = lambda *_, **__: None  # noqa: E731
         restorer: Any = SimpleNamespace(
-            set_guest=nothing, prepare=nothing, committed=nothing, discard=nothing, purge=nothing
+            **dict.fromkeys(("start_context_check", "check_context", "cancel_context_check"), nothing),
+            **dict.fromkeys(("set_guest", "prepare", "committed", "discard", "purge"), nothing),
         )
         machine: Any = self
         self.worker = ReplicaWorker(

@@ -67,6 +67,8 @@ class Restorer:
         self.started.append((info, replica.epoch, replica.context, replica.devices, page, paused))
         return replace(info, domid=9)
 
+    def cancel_context_check(self) -> None: ...
+
     def discard(self) -> None: ...
 
 

@@ -58,6 +58,7 @@ class Bench:
         self.started: list[tuple[DomainInfo, DomainInfo]] = []  # the last arguments of set_guest() and start()
         self.described: Any = None
         restorer: Any = SimpleNamespace(
+            **dict.fromkeys(("start_context_check", "check_context", "cancel_context_check"), lambda *_: None),
             set_guest=self.describe,
             committed=lambda *_: None,
             start=self.start,
