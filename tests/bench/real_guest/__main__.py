@@ -29,8 +29,8 @@ def measure(place: Place, methods: Sequence[str]) -> list[results.Trial]:
     with trials.bench(place, log) as bench:
         for method in methods:
             with bench.protected(method):
-                for load, seconds in trials.WINDOWS.items():
-                    found.append(bench.measure(method, load, seconds))
+                for load in results.LOADS:
+                    found.append(bench.measure(method, load))
                     log(results.table(found[-1:]).splitlines()[-1])
     return found
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 UNPROTECTED, SUSPEND_ONLY, XL_REMUS = "unprotected", "suspend only", "xl remus"
-IDLE, INSIDE, OUTSIDE = "idle", "pgbench inside", "clients outside"
+LOADS = IDLE, INSIDE, OUTSIDE = "idle", "pgbench inside", "clients outside"
 CLIENTS = 4  # of pgbench; each sends its next transaction as soon as it has a reply
 MIN_EPOCHS = 5  # in a trial, for figures per epoch; with fewer they depend on where the window begins
 
@@ -67,7 +67,7 @@ def table(trials: Sequence[Trial]) -> str:
         *("reported pause, ms", "dom0 CPU per epoch, ms", "dom0 CPU", "guest CPU"),
     )
     rows = [head, ("---", "---", *["---:"] * (len(head) - 2))]
-    for trial in sorted(trials, key=lambda trial: (IDLE, INSIDE, OUTSIDE).index(trial.load)):
+    for trial in sorted(trials, key=lambda trial: LOADS.index(trial.load)):
         loaded = trial.load != IDLE
         rows.append(
             (

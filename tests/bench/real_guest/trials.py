@@ -34,22 +34,22 @@ if TYPE_CHECKING:
     from tests.support.lab.rig import RunningGuest
 
 HERE = Path(__file__).parent
+WINDOW = 3.0  # s of virtual time that each load is measured; 30 epochs, and a minute of the wall clock
 # Options of `checkpointd primary`, by method.
 OPTIONS = {
     "100 ms": ("--interval", "100ms"),
     "200 ms": ("--interval", "200ms"),
     "on demand": ("--interval", "100ms", "--on-demand"),
-    "COLO": ("--interval", "1s", "--mode", "colo"),  # a frame may wait that long; a rollback must take less
+    # A rollback must take less than --interval. With a longer --max-interval, a window could miss its checkpoint.
+    "COLO": ("--interval", "1s", "--mode", "colo", "--max-interval", f"{WINDOW:g}s"),
 }
 METHODS = (UNPROTECTED, SUSPEND_ONLY, *OPTIONS, XL_REMUS)  # xl remus is last, because it cannot be stopped cleanly
-# s of virtual time that each load is measured. Each costs some 15 s of the wall clock.
-WINDOWS = {IDLE: 2.0, INSIDE: 3.0, OUTSIDE: 3.0}
 # s before the first window. Around its 16th epoch, a primary sends one uncompressed, to measure the link.
 SETTLE = {"100 ms": 2.0, "200 ms": 4.0}
 DISK_BYTES = 512 << 20  # the lab's image, and space for pgbench's tables and WAL
 # PostgreSQL's own checkpoints would fall into some windows and not into others.
 SETTINGS = ("checkpoint_timeout = '1h'", "max_wal_size = '256MB'", "autovacuum = off")
-WINDOW_LIMIT = 1200.0  # s of the wall clock; a window takes one minute on an idle machine
+WINDOW_LIMIT = 1200.0  # s of the wall clock, for one window on a busy machine
 METRICS_PORT = 11000
 # In place of `xl migrate-receive`, which acknowledges nothing either.
 SINK = r"printf 'xl migration receiver ready, send binary domain data.\n'; exec cat >/dev/null"
@@ -132,7 +132,7 @@ class Bench:
             command = f"xl remus -F -n -d -i 100 -s '' {DATABASE.name} {shlex.quote(ssh)}"
             self.rig.a.ssh(f"setsid {command} </dev/null >{daemons.LOGS}/xl-remus.log 2>&1 &")
             while self.measure(method, IDLE, 1.0).suspends < 2:  # its first copy
-                self.rig.a.ssh(f"pgrep -f '^xl remus' || ! cat {daemons.LOGS}/xl-remus.log")
+                self.rig.a.ssh(f"pgrep -f '[x]l remus' || ! cat {daemons.LOGS}/xl-remus.log")
             yield
         else:
             common = ("--metrics", f"127.0.0.1:{METRICS_PORT}")
@@ -143,7 +143,7 @@ class Bench:
             yield
             primary.end()
 
-    def measure(self, method: str, load: str, seconds: float) -> Trial:
+    def measure(self, method: str, load: str, seconds: float = WINDOW) -> Trial:
         """Run a load, and measure it for `seconds` of virtual time."""
         console = self.guest.console
         self._sql("VACUUM pgbench_branches, pgbench_tellers")  # as pgbench does before a run
