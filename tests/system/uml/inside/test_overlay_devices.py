@@ -166,13 +166,20 @@ def test_device_of_an_interrupted_attach_is_removed(
     def die(*_: object) -> None:
         raise SystemExit
 
+    def exists() -> bool:
+        """dm.names() omits a device without a table, which is not in sysfs."""
+        try:
+            return bool(dm.number(DEVICE))
+        except OSError:
+            return False
+
     monkeypatch.setattr(dm, "exchange", die)
     with closing(DiskOverlay(volume, 1 << 20)) as overlay, overlay.connect("xvda", MARGIN) as server:
         with pytest.raises(SystemExit):
             devices.attach("xvda", server, SIZE, 512)
-        assert dm.names(DEVICE)
+        assert exists()
         OverlayDevices(UUID).remove()
-    until(lambda: not dm.names(DEVICE), "the removal of the device")
+    until(lambda: not exists(), "the removal of the device")
 
 
 @pytest.mark.usefixtures("disk")
