@@ -45,7 +45,9 @@ IDLE_RATE = 0.1
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 
 XEN_LINE = "dom0_mem=1024M,max:1024M console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
-KERNEL_LINE = "root=/dev/sda rw console=hvc0 mitigations=off quiet"
+# Without cx16, the slab allocator's fast path relies on `cli`, which does not mask a PV kernel's interrupts. Any debug
+# option disables that path; red zones are the cheapest.
+KERNEL_LINE = "root=/dev/sda rw console=hvc0 mitigations=off quiet slub_debug=Z"
 
 
 @dataclass(frozen=True, slots=True)
