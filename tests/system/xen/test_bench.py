@@ -19,9 +19,8 @@ LIMIT = 3600  # s
 @pytest.mark.campaign
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_bench_measures_a_domain_and_leaves_it_running(rig: Rig, scenario: str, pytestconfig: pytest.Config) -> None:
-    """A campaign writes the results to
-    docs/reports/performance.md. Host b is paused meanwhile, because it would take processor
-    time from host a.
+    """A campaign writes the results to docs/reports/lab.md. Host b is paused meanwhile, because it would take
+    processor time from host a.
     """
     running = rig.create(Guest("bench", pages=2048, rate=1000))
     place = f"<!-- {scenario}: begin -->\n<!-- {scenario}: end -->\n"
