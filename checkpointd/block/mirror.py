@@ -235,7 +235,7 @@ class MirroredDisks:
 
 
 class _RegionBuffer(threading.local):
-    """Page-aligned memory for O_DIRECT, for each thread. Under Xen, mapping it anew costs more than hashing it."""
+    """Page-aligned memory for O_DIRECT, for each thread. Under Xen, a new mapping costs more than hashing it."""
 
     def __init__(self) -> None:
         self.memory = mmap.mmap(-1, REGION_BYTES)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 UNPROTECTED, SUSPEND_ONLY, XL_REMUS = "unprotected", "suspend only", "xl remus"
 LOADS = IDLE, INSIDE, OUTSIDE = "idle", "pgbench inside", "clients outside"
 CLIENTS = 4  # of pgbench; each sends its next transaction as soon as it has a reply
-MIN_EPOCHS = 5  # in a trial, for figures per epoch; with fewer they depend on where the window begins
+MIN_EPOCHS = 5  # in a trial, for results per epoch; with fewer they depend on where the window begins
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ def table(trials: Sequence[Trial]) -> str:
 
 
 def differences(earlier: Sequence[Trial], later: Sequence[Trial]) -> str:
-    """Return one line for each figure, with its largest relative difference between two runs."""
+    """Return one line for each kind of result, with its largest relative difference between two runs."""
     before = {(trial.method, trial.load): trial for trial in earlier}
     pairs = [(before[key], trial) for trial in later if (key := (trial.method, trial.load)) in before]
     lines = []
@@ -113,7 +113,8 @@ def draw(trials: Sequence[Trial], path: Path) -> None:
         return [(found.get(method) or 0) * scale for method in methods]
 
     for axes, load in ((inside, INSIDE), (outside, OUTSIDE)):
-        axes.bar_label(axes.bar(methods, values(load, "rate")), fmt="%.0f")
+        rates = values(load, "rate")
+        axes.bar_label(axes.bar(methods, rates), [f"{rate:.0f}" if rate else "" for rate in rates])
         axes.set(title=load, ylabel="transactions/s")
     for shift, name, label in ((-0.4, "stall", "probe in the guest"), (0.4, "reported_pause", "reported pause")):
         stall.bar(methods, values(INSIDE, name, 1000), shift, align="edge", label=label)
@@ -122,6 +123,9 @@ def draw(trials: Sequence[Trial], path: Path) -> None:
     cpu.bar(methods, guest, label="guest")
     cpu.bar(methods, values(INSIDE, "dom0_share", 100), bottom=guest, label="dom0")
     cpu.set(title=f"CPU time, {INSIDE}", ylabel="% of the shared processor")
+    for axes in (inside, outside, stall, cpu):
+        axes.tick_params("x", labelrotation=25)
+        axes.margins(y=0.1)
     stall.legend()
-    cpu.legend(loc="lower right")
+    cpu.legend(loc="lower left")
     figure.savefig(path)

@@ -1,4 +1,4 @@
-"""The figures that the benchmark of a real guest derives from its trials."""
+"""The results that the benchmark of a real guest derives from its trials."""
 
 from __future__ import annotations
 

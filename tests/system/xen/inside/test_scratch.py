@@ -29,8 +29,9 @@ from checkpointd.stream.writer import record
 from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
 from tests.support.lab.guests import Guest
 from tests.support.rigs.backends import Table
-from tests.system.xen.inside.test_check import LIMIT, POLL_INTERVAL, check, running
+from tests.system.xen.inside.test_check import POLL_INTERVAL, check, running
 
+LIMIT = 900.0  # s; a full sync to a secondary on the same host takes minutes if this machine is busy
 NAME = "scratch-subject"
 LAPIC = 5  # HVM_SAVE_CODE(LAPIC)
 STRICT = UnsafeOptions(disk=True, output=True, untested=False)
