@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from checkpointd.bench.xl_remus import BANNER
 from tests.bench.real_guest import meter
 from tests.bench.real_guest.results import CLIENTS, IDLE, INSIDE, OUTSIDE, SUSPEND_ONLY, UNPROTECTED, XL_REMUS, Trial
 from tests.support.lab import bare_suspend, daemons, database, machine, provision, requirements
@@ -52,7 +53,7 @@ SETTINGS = ("checkpoint_timeout = '1h'", "max_wal_size = '256MB'", "autovacuum =
 WINDOW_LIMIT = 1200.0  # s of the wall clock, for one window on a busy machine
 METRICS_PORT = 11000
 # In place of `xl migrate-receive`, which acknowledges nothing either.
-SINK = r"printf 'xl migration receiver ready, send binary domain data.\n'; exec cat >/dev/null"
+SINK = f"printf '{BANNER}'; exec cat >/dev/null"
 BIN = "/usr/lib/postgresql/15/bin"  # in the guest
 
 

@@ -25,6 +25,7 @@ from typing import Self
 
 import pytest
 
+from checkpointd.bench.xl_remus import BANNER
 from tests.support import recorder
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.lab import bare_suspend
@@ -38,7 +39,6 @@ from tests.support.lab.rig import Rig, RunningGuest
 pytestmark = [pytest.mark.slow, pytest.mark.campaign]
 
 SINK = "/dev/shm/sink"  # tmpfs: neither side waits for a disk
-BANNER = r"xl migration receiver ready, send binary domain data.\n"
 WINDOW = 12.0  # minimum measured s per trial
 REPORT_LIMIT = 120.0  # s without the guest's report, which is due every second
 FULL_ROUNDS = 3  # trials per method in a campaign
