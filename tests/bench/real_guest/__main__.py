@@ -24,13 +24,15 @@ def log(text: str) -> None:
     sys.stderr.write(f"{time.strftime('%T')} {text}\n")
 
 
-def measure(place: Place, methods: Sequence[str]) -> list[results.Trial]:
+def measure(place: Place, methods: Sequence[str], output: Path) -> list[results.Trial]:
+    """Run the trials. `output` is rewritten after each, so a failure late in the run keeps the earlier results."""
     found = []
     with trials.bench(place, log) as bench:
         for method in methods:
             with bench.protected(method):
                 for load in results.LOADS:
                     found.append(bench.measure(method, load))
+                    output.write_text(json.dumps([asdict(trial) for trial in found], indent=1))
                     log(results.table(found[-1:]).splitlines()[-1])
     return found
 
@@ -44,13 +46,13 @@ def main(arguments: Sequence[str]) -> int:
     args = parser.parse_args(arguments)
     earlier = [results.Trial(**trial) for trial in json.loads(args.compare.read_bytes())] if args.compare else []
     origin = f"Commit {report.commit()}. Emulated on {report.machine()}."
+    methods = [method for method in trials.METHODS if method in (args.method or [method])]
+    args.into.mkdir(parents=True, exist_ok=True)
     try:
-        found = measure(Place.open(), [method for method in trials.METHODS if method in (args.method or [method])])
+        found = measure(Place.open(), methods, args.into / "results.json")
     except LabError as error:
         log(f"deploy/lab bench: {error}")
         return 1
-    args.into.mkdir(parents=True, exist_ok=True)
-    (args.into / "results.json").write_text(json.dumps([asdict(trial) for trial in found], indent=1))
     results.draw(found, args.into / "plot.png")
     sys.stdout.write(f"{results.table(found)}\n{results.differences(earlier, found) if earlier else ''}")
     log(f"wrote results.json and plot.png in {args.into}")
