@@ -400,17 +400,20 @@ class GuestDriver:
         if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
             self._next_poll_ns = None
             self._fencer_jobs.submit(lambda: self._context.is_running(self.uuid), self._on_guest_polled)
+        if unreachable_ns is None:
+            return
         if unreachable_ns > MAX_UNREACHABLE_NS and self._worker.in_memory:
             self._drop_partial_copy()
         waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED)
         self.handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
 
-    def _tick_liveness(self, now_ns: int) -> int:
-        """Return how long the primary has been unreachable, or 0."""
+    def _tick_liveness(self, now_ns: int) -> int | None:
+        """Return how long the primary has been unreachable, 0 if it is reachable, or None if that is unknown."""
         detector = self._liveness.detector
         if detector is None:
             return 0
-        unreachable_ns = detector.tick(now_ns)
+        if (unreachable_ns := detector.tick(now_ns)) is None:
+            return None
         if (stuck_ns := detector.stuck_for(now_ns)) and self.state is not SecondaryState.ENGINE_LOST:
             self._raise_alarm(primary_stuck(stuck_ns))
         self._metrics.peer_connected(not unreachable_ns)

@@ -18,7 +18,7 @@ SLACK_DIVISOR = 20
 class FailureDetector:
     """Measures how long one guest's primary has been unreachable, and how long it has made no progress.
 
-    Invariant: a stall of this process never counts against the peer.
+    Invariant: a stall of this process never counts against the peer, and never makes a lost peer count as reachable.
 
     The receiving thread calls tick() every `tick_ns`, after draining its queue. A late tick shows that the process was
     stopped or starved. The stall is credited to the peer, and no timeout is reported before the next punctual tick.
@@ -35,6 +35,7 @@ class FailureDetector:
         self._slack_ns = max(tick_ns, timeout_ns // SLACK_DIVISOR)  # ticks are some milliseconds late on a busy host
         self._last_tick_ns = now_ns
         self._credited_ns = now_ns  # last_message_ns plus the stalls since then
+        self._timed_out = False  # a timeout was reported, and no message has arrived since
         self._progress: tuple[int, int] | None = None
         self._progress_ns = now_ns
         self._stuck_reported = False
@@ -44,6 +45,7 @@ class FailureDetector:
     def on_message(self, now_ns: int) -> None:
         self._credited_ns = max(self._credited_ns, now_ns)
         self.last_message_ns = now_ns
+        self._timed_out = False
 
     def on_heartbeat(self, count: int, sent_ns: int) -> None:
         """Measure the peer's heartbeat interval, and extend the timeout if the interval is long."""
@@ -73,17 +75,21 @@ class FailureDetector:
         """Return the time since the peer's last message, excluding stalls of this process."""
         return max(0, now_ns - self._credited_ns)
 
-    def tick(self, now_ns: int) -> int:
-        """Return message_age() if it exceeds the timeout and this tick is punctual, otherwise 0."""
+    def tick(self, now_ns: int) -> int | None:
+        """Return message_age() if it exceeds the timeout and this tick is punctual, otherwise 0.
+
+        A late tick after a timeout returns None, for unknown: the peer may have returned, with its messages unread.
+        """
         late_ns = now_ns - self._last_tick_ns - self._tick_ns
         self._last_tick_ns = now_ns
         if late_ns > self._slack_ns:
             self.stalls += 1
             self._credited_ns = min(now_ns, self._credited_ns + late_ns)
             self._progress_ns = min(now_ns, self._progress_ns + late_ns)
-            return 0
+            return None if self._timed_out else 0
         age_ns = self.message_age(now_ns)
-        return age_ns if age_ns > self.timeout_ns else 0
+        self._timed_out = age_ns > self.timeout_ns
+        return age_ns if self._timed_out else 0
 
     def idle_for(self, now_ns: int) -> int:
         """Return how long a reachable peer has made no progress, if that exceeds `stuck_ns`, otherwise 0."""

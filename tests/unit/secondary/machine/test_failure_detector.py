@@ -26,10 +26,12 @@ class Listener:
                 self.detector.on_message(self.now)
                 if progress:
                     self.detector.on_progress(self.now, 1, self.now)
-            verdict = self.detector.tick(self.now)
+            result = self.detector.tick(self.now)
+            assert result is not None
+            verdict = result
         return verdict
 
-    def stall(self, ms: int) -> int:
+    def stall(self, ms: int) -> int | None:
         """Stall for `ms`, then tick."""
         self.now += ms * MS
         return self.detector.tick(self.now)
@@ -84,6 +86,14 @@ def test_local_stall_at_limit_defers_timeout_by_one_tick(listener: Listener) -> 
     listener.run(1000)
     assert listener.stall(3000) == 0
     assert listener.run(50) > LIMIT
+
+
+def test_local_stall_after_timeout_gives_no_result_until_next_message(listener: Listener) -> None:
+    assert listener.run(2000) > 0
+    assert [listener.stall(3000), listener.stall(3000)] == [None, None]
+    assert listener.run(50) > 2000 * MS
+    listener.detector.on_message(listener.now)
+    assert listener.stall(3000) == 0
 
 
 def test_repeated_local_stalls_never_time_out(listener: Listener) -> None:
