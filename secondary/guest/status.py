@@ -51,7 +51,7 @@ class GuestReporter:
         self.acked_ns: int | None = None  # of the last epoch, by the driver's clock
         self.in_colo_mode = False  # the last session's primary has requested a secondary VM
         self._machine = machine
-        self._reported = machine.state  # the state that `since` refers to
+        self._reported = machine.state  # for status(); follows the machine once a transition is complete
         self._epoch = unfinished.epoch if unfinished else None
         self._promotion: Problem | None = None  # describes the failover while the guest runs here
         self._promoted_copy: str | None = None  # as in ReplicaStatus
@@ -84,7 +84,7 @@ class GuestReporter:
     def status(self, hello: Hello | None, detector: FailureDetector | None, now: int) -> ReplicaStatus:
         """Return the guest's fields for `checkpointd status`. `now` is by the driver's clock."""
         machine, info = self._machine, hello.info if hello else None
-        state = machine.state  # read once: another thread changes it
+        state = self._reported  # read once: another thread changes it
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
         copy = "secondary-vm" if machine.promotes_vm else "checkpoint"
         idle_ns = detector.idle_for(now) if detector else 0
@@ -94,7 +94,7 @@ class GuestReporter:
             domain=self.name or None,
             domid=info.domid if info else None,
             state=str(state),
-            since=self.since if self._reported is state else time.time(),
+            since=self.since,
             reason=reason,
             peer=self.address or None,
             epoch_age_ns=now - self.acked_ns if self.acked_ns and machine.committed and not over else None,
@@ -123,7 +123,6 @@ class GuestReporter:
             self.since, repeated = last.time, True
         elif not repeated:
             self.since = time.time()
-        self._reported = state
         self._promotion = None
         if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
             self._promotion = reason = self._describe_promotion(last_contact)
@@ -133,6 +132,7 @@ class GuestReporter:
             level = logging.DEBUG if repeated else logging.INFO
             why = f": {reason}" if reason else ""
             log.log(level, "%s: %s -> %s%s%s", self.label, before, state, why, runbook.advice(state))
+        self._reported = state
         text, code = str(reason or ""), reason.code if reason else None
         return StateChange("secondary", self.name, self.uuid, before, state, text, self.since, not repeated, code)
 
