@@ -99,7 +99,8 @@ class XenDomain:
         self._network: GuestNetwork | None = None  # None: this engine does not buffer the guest's output
         self._untouched = NullOutput()
         self._disks: MirroredDisks | None = None  # None: no replicated disks, or the guest is only saved
-        self._ended: EndReason | None = None
+        self._ended: EndReason | None = None  # the first reason found: a rebooting domain is soon destroyed
+        self._ended_lock = threading.Lock()  # the monitor thread also calls ended()
         self._problem: Problem | None = None
         self._monitor_error: HypervisorError | None = None  # the error that terminated the monitor thread
         self._log_on = False
@@ -277,7 +278,9 @@ class XenDomain:
         if Xen cannot be queried, or if the monitor thread has failed, because device changes would then be missed.
         """
         if self._ended is None and self._domain is not None:
-            self._ended = self._find_end()
+            found = self._find_end()
+            with self._ended_lock:
+                self._ended = self._ended or found
             if self._ended is not None:
                 os.eventfd_write(self._event, 1)
             elif self._monitor_error is not None:

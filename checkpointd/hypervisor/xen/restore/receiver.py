@@ -190,7 +190,7 @@ class XlReceiver:
                 raise self._failed(f"did not become ready within {self._limits.banner:g} s")
             chunk = os.read(descriptor, len(BANNER) - len(banner))
             if not chunk:
-                raise self._failed("exited before it was ready")
+                raise self._exiting("exited before it was ready")
             banner += chunk
         if banner != BANNER:
             raise self._failed(f"printed {banner!r} instead of the receiver's banner")
@@ -241,7 +241,7 @@ class XlReceiver:
         try:
             write_atomically(self._pipe, b"".join((ending, probe[:8])))
         except BrokenPipeError:
-            raise self._failed("closed its pipe") from None
+            raise self._exiting("closed its pipe") from None
         self._probe_rest = probe[8:]
 
     @property
@@ -268,7 +268,7 @@ class XlReceiver:
             except BlockingIOError:
                 self._await_writable()
             except BrokenPipeError:
-                raise self._failed("closed its pipe") from None
+                raise self._exiting("closed its pipe") from None
 
     def _await_writable(self) -> None:
         if not self._wait(self._pipe, select.POLLOUT, self._limits.stall):
@@ -465,6 +465,13 @@ class XlReceiver:
 
     def _hangs(self) -> HypervisorError:
         return self._failed(f"hangs: it has read nothing for {self._limits.stall:g} s")
+
+    def _exiting(self, what: str) -> HypervisorError:
+        """Like _failed(), after xl has closed a pipe. That precedes its exit, and possibly its last output."""
+        assert self._process is not None, "it had a pipe"
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(STDERR_TIMEOUT)
+        return self._failed(what)
 
     def _failed(self, what: str) -> HypervisorError:
         """Build an error from the predicate `what` and xl's last output."""

@@ -330,6 +330,24 @@ def test_device_removal_during_xl_destroy_is_no_problem(dom0: Dom0, attach: Call
     assert attached.domain.ended() is EndReason.DESTROYED
 
 
+@pytest.mark.parametrize("stale", [None, EndReason.DESTROYED])
+def test_first_end_reason_survives_concurrent_query(
+    attached: Attached, monkeypatch: pytest.MonkeyPatch, stale: EndReason | None
+) -> None:
+    """The engine and the monitor thread both query Xen, and a reboot is visible only briefly."""
+    domain = attached.domain
+    os.eventfd_write(domain._stop, 1)
+    domain._monitor.join()
+
+    def overtaken() -> EndReason | None:
+        monkeypatch.setattr(domain, "_find_end", lambda: EndReason.REBOOT)
+        assert domain.ended() is EndReason.REBOOT
+        return stale
+
+    monkeypatch.setattr(domain, "_find_end", overtaken)
+    assert domain.ended() is EndReason.REBOOT
+
+
 def test_device_change_on_paused_domain_is_reported_after_unpause(
     dom0: Dom0, attach: Callable[..., Attached], monkeypatch: pytest.MonkeyPatch
 ) -> None:

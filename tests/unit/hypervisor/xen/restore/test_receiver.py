@@ -18,7 +18,17 @@ from checkpointd.stream.writer import record
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import CONFIG, HASTY, PATIENCE, PATIENT, STATIC, UUID, devices, tail
+from tests.support.fakes.xl_guest import (
+    CONFIG,
+    PATIENCE,
+    PATIENT,
+    SHORT_DOMAIN,
+    SHORT_STALL,
+    STATIC,
+    UUID,
+    devices,
+    tail,
+)
 from tests.support.processes import stop_process, until
 
 
@@ -95,7 +105,8 @@ def test_wait_applied_after_sigstop_of_secondary_does_not_time_out(xen: FakeDoma
         receiver.abort()
 
 
-def test_per_epoch_messages_do_not_displace_error_output(xen: FakeDomains) -> None:
+def test_per_epoch_messages_do_not_displace_error_output(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.hypervisor.xen.restore.receiver.STDERR_TIMEOUT", PATIENCE)
     receiver = XlReceiver(xen, UUID, limits=PATIENT)
     xen.inject("die-at-epoch", str(LINES_KEPT))
     try:
@@ -135,7 +146,7 @@ def test_release_of_already_unpaused_domain_succeeds(xen: FakeDomains, by: str) 
 
 
 def test_stalled_xl_times_out_without_partial_seal(xen: FakeDomains) -> None:
-    receiver = XlReceiver(xen, UUID, limits=HASTY)
+    receiver = XlReceiver(xen, UUID, limits=SHORT_STALL)
     try:
         start_and_hold(receiver)
         domain = xen.the(UUID)
@@ -166,7 +177,7 @@ def test_interrupt_ends_wait_immediately(xen: FakeDomains) -> None:
 
 def test_hold_ignores_nameless_domain(xen: FakeDomains) -> None:
     """libxl may replace a nameless domain. The replacement would have no extra pause, and run if the secondary died."""
-    receiver = XlReceiver(xen, UUID, limits=HASTY)
+    receiver = XlReceiver(xen, UUID, limits=SHORT_DOMAIN)
     xen.inject("no-domain")
     try:
         start(receiver)
@@ -200,6 +211,19 @@ def test_xl_does_not_inherit_oom_protection(xen: FakeDomains) -> None:
         assert Path(f"/proc/{receiver.identity.pid}/oom_score_adj").read_text() == "0\n"
     finally:
         ours.write_text(before)
+        receiver.abort()
+
+
+def test_error_has_output_that_xl_prints_after_it_closes_its_pipes(
+    xen: FakeDomains, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.hypervisor.xen.restore.receiver.STDERR_TIMEOUT", PATIENCE)
+    script(tmp_path / "bin" / "xl", "exec <&- >&-\nhead -c 50000000 /dev/zero | cksum >&2\necho out of memory >&2")
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
+    try:
+        with pytest.raises(HypervisorError, match=r"Last output: .*out of memory"):
+            receiver.start()
+    finally:
         receiver.abort()
 
 
