@@ -95,7 +95,8 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
         time.sleep(SERVICE)
         output(f"\n$ checkpointd status colo\n{_status(rig, 'colo')}")
 
-        checkpoint_age_ms = _kill_host(colo)
+        before = _kill_host(colo)
+        checkpoint_age_ms = round(before["epoch_age_ns"] / 1e6)
         killed = time.monotonic()
         output(
             "\n--- Killed the guest's host and its primary with SIGKILL.\n"
@@ -118,6 +119,7 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
         "checkpoints": checkpoints,  # during that measurement, by mode
         "divergences": divergences,  # by cause
         "promoted_copy": replica["promoted_copy"],
+        "checkpoint_in_transit": replica["committed_epoch"] > before["committed_epoch"],  # at the kill
         "checkpoint_age_ms": checkpoint_age_ms,  # at the kill
         "failover_ms": failover_ms,  # from the kill to the guest running again
     }
@@ -193,9 +195,9 @@ def _diverge(guest: _Guest, output: Callable[[str], None]) -> dict[str, int]:
     return dict(guest.status()["colo"]["divergences"])
 
 
-def _kill_host(guest: _Guest) -> int:
-    """Kill the guest's host and its primary while the secondary VM is the copy to promote. Return the age of the last
-    checkpoint in ms.
+def _kill_host(guest: _Guest) -> dict[str, Any]:
+    """Kill the guest's host and its primary while the secondary VM is the copy to promote. Return the replica's status
+    at that time. Rarely, a checkpoint is still in transit, and is then promoted instead.
     """
     replica: dict[str, Any] = {}
 
@@ -211,7 +213,7 @@ def _kill_host(guest: _Guest) -> int:
     guest.wait_for(frozen_after_vouch, "the secondary VM to vouch for output")
     guest.host.kill()
     guest.primary.kill()
-    return round(int(replica["epoch_age_ns"]) / 1e6)
+    return replica
 
 
 def _status(rig: Rig, name: str) -> str:
