@@ -18,23 +18,36 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 PLOT = ROOT / "docs/reports/performance/real_guest.png"
+CRASHES_MAX = 3  # of the guest in one run; more are unlikely to be the emulator's fault
 
 
 def log(text: str) -> None:
     sys.stderr.write(f"{time.strftime('%T')} {text}\n")
 
 
-def measure(place: Place, methods: Sequence[str], output: Path) -> list[results.Trial]:
-    """Run the trials. `output` is rewritten after each, so a failure late in the run keeps the earlier results."""
-    found = []
-    with trials.bench(place, log) as bench:
-        for method in methods:
-            with bench.protected(method):
-                for load in results.LOADS:
-                    found.append(bench.measure(method, load))
-                    output.write_text(json.dumps([asdict(trial) for trial in found], indent=1))
-                    log(results.table(found[-1:]).splitlines()[-1])
-    return found
+def measure(place: Place, methods: Sequence[str], output: Path) -> tuple[list[results.Trial], int]:
+    """Run the trials, on new hosts after each crash of the guest. Return them, and the number of crashes.
+
+    `output` is rewritten after each trial, so a failure late in the run keeps the earlier results. Raises LabError.
+    """
+    found: list[results.Trial] = []
+    pending, crashes = {method: list(results.LOADS) for method in methods}, 0
+    while any(pending.values()):
+        try:
+            with trials.bench(place, log) as bench:
+                for method in [method for method in methods if pending[method]]:
+                    with bench.protected(method):
+                        while pending[method]:
+                            found.append(bench.measure(method, pending[method][0]))
+                            del pending[method][0]
+                            output.write_text(json.dumps([asdict(trial) for trial in found], indent=1))
+                            log(results.table(found[-1:]).splitlines()[-1])
+        except trials.GuestCrashedError as error:
+            crashes += 1
+            if crashes > CRASHES_MAX:
+                raise
+            log(f"{error}; continuing on new hosts")
+    return found, crashes
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -49,15 +62,15 @@ def main(arguments: Sequence[str]) -> int:
     methods = [method for method in trials.METHODS if method in (args.method or [method])]
     args.into.mkdir(parents=True, exist_ok=True)
     try:
-        found = measure(Place.open(), methods, args.into / "results.json")
+        found, crashes = measure(Place.open(), methods, args.into / "results.json")
     except LabError as error:
         log(f"deploy/lab bench: {error}")
         return 1
     results.draw(found, args.into / "plot.png")
     sys.stdout.write(f"{results.table(found)}\n{results.differences(earlier, found) if earlier else ''}")
-    log(f"wrote results.json and plot.png in {args.into}")
+    log(f"wrote results.json and plot.png in {args.into}; crashes of the guest: {crashes}")
     if args.record:
-        report.write_section("real_guest", f"{origin}\n\n{results.table(found)}")
+        report.write_section("real_guest", f"{origin} Crashes of the guest: {crashes}.\n\n{results.table(found)}")
         results.draw(found, PLOT)
     return 0
 

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
+import threading
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,6 +56,12 @@ METRICS_PORT = 11000
 # In place of `xl migrate-receive`, which acknowledges nothing either.
 SINK = f"printf '{BANNER}'; exec cat >/dev/null"
 BIN = "/usr/lib/postgresql/15/bin"  # in the guest
+CRASH = re.compile(r".*(?:Kernel panic|Triple fault).*")  # on the guest's console, or in Xen's log
+CRASH_POLL = 1.0  # s; a trial takes a hundred times as long
+
+
+class GuestCrashedError(LabError):
+    """The guest has crashed. QEMU causes this in about every second run (docs/design/lab.md#faults-of-the-emulator)."""
 
 
 @contextmanager
@@ -84,9 +91,34 @@ def bench(place: Place, log: Callable[[str], None]) -> Iterator[Bench]:
         guest = database.boot(rig, rig.a)
         psql = stack.enter_context(wire.start(*PSQL, "--tuples-only"))
         stack.callback(psql.kill)
+        stack.enter_context(_power_off_at_crash(rig.a, guest, psql))
         made = Bench(rig, wire, guest, psql, stack.enter_context(_meter(rig.a, guest.domid)))
         made.create_tables()
         yield made
+
+
+@contextmanager
+def _power_off_at_crash(host: Machine, guest: RunningGuest, psql: subprocess.Popen[str]) -> Iterator[None]:
+    """If the guest crashes during the block, interrupt every wait for it, and raise GuestCrashedError."""
+    done, crashes = threading.Event(), []
+
+    def watch() -> None:
+        while not done.wait(CRASH_POLL):
+            if found := CRASH.search(f"{guest.console.text}\n{host.serial.read_text(errors='replace')}"):
+                crashes.append(found[0].strip())
+                host.pull_plug()
+                psql.kill()
+                return
+
+    thread = threading.Thread(target=watch, name="crash-watch")
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+        if crashes:
+            raise GuestCrashedError(f"the guest has crashed: {crashes[0]}")
 
 
 def _make_drive(image: Path, drive: Path) -> None:

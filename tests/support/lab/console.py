@@ -32,6 +32,7 @@ class Follower:
 
     def __init__(self, machine: Machine, *paths: str) -> None:
         self.lines: list[Line] = []
+        self._ended = False
         self._changed = threading.Condition()
         self._process = subprocess.Popen(
             # -F: the files need not exist yet. Lines arrive unsplit, because tail writes what it reads.
@@ -49,6 +50,9 @@ class Follower:
             with self._changed:
                 self.lines.append(Line(time.monotonic(), line.decode(errors="replace").rstrip("\r\n")))
                 self._changed.notify_all()
+        with self._changed:
+            self._ended = True
+            self._changed.notify_all()
 
     @property
     def text(self) -> str:
@@ -61,11 +65,13 @@ class Follower:
             self.lines.clear()
 
     def wait(self, found: Callable[[list[Line]], bool], limit: float, what: str) -> None:
-        """Wait until `found` is true for the lines. Raises LabError with the last lines after `limit` s."""
+        """Wait until `found` is true for the lines. Raises LabError after `limit` s, or once the host has stopped."""
         with self._changed:
-            if not self._changed.wait_for(lambda: found(self.lines), limit):
+            self._changed.wait_for(lambda: self._ended or found(self.lines), limit)
+            if not found(self.lines):
+                when = "before the host stopped" if self._ended else f"within {limit:.0f} s"
                 last = "\n".join(line.text for line in self.lines[-20:])
-                raise LabError(f"{what}: not seen within {limit:.0f} s; the last lines:\n{last}")
+                raise LabError(f"{what}: not seen {when}; the last lines:\n{last}")
 
     def wait_for(self, text: str, limit: float) -> Line:
         self.wait(lambda lines: any(text in line.text for line in lines), limit, repr(text))
