@@ -23,6 +23,7 @@ from tests.support.processes import until
 from tests.support.rigs.network import CLIENT, CLIENT6, CLIENT_MAC, GUEST_MAC, Network, frame, next_text
 
 LIMIT = 1 << 20  # bytes
+SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
 
 
 @pytest.fixture
@@ -72,6 +73,7 @@ def has(output: NetworkOutput, held: int) -> bool:
 
 def end_epoch(output: NetworkOutput, held: int) -> int:
     """Wait until `held` frames are buffered, then close the epoch as a pause does. Returns the epoch's number."""
+    assert output._require_open().flush(60)  # a frame that the client has received may still count as buffered
     until(lambda: has(output, held), f"{held} frames")
     return int(lib.ck_packet_ring_close_epoch(output._require_open().state))
 
@@ -193,6 +195,9 @@ def test_tcp_stream_arrives_intact_in_gso_frames(
             host.ip(f"address add 10.0.7.{number}/24 dev {interface}")
     address = CLIENT if interface == "eth0" else "10.0.7.2"
     data = random.Random(7).randbytes(4 << 20)
+    with net.guest.entered():  # by default, the size of GSO frames depends on the round-trip time
+        Path("/proc/sys/net/ipv4/tcp_min_tso_segs").write_text("16", encoding="ascii")
+    client.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 4 * len(data))  # it is read only at the end
     output = protect()
     output.plug()
     done = threading.Event()

@@ -66,7 +66,11 @@ class Guest:
         return OutputStats.of(self.netbuf.state)
 
     def wait_buffered(self, frames: int) -> None:
+        assert self.netbuf.flush(TIMEOUT)  # a frame that the client has received may still count as buffered
         until(lambda: self.stats.buffered_packets == frames, f"{frames} frames held")
+
+    def wait_counted(self, frames: int) -> None:
+        until(lambda: self.stats.buffered_packets + self.stats.dropped_packets == frames, f"{frames} frames counted")
 
 
 @pytest.fixture
@@ -129,7 +133,9 @@ def test_overflow_is_dropped_and_counted_by_interface(guest: Guest) -> None:
     sent = LIMIT // 50
     for i in range(sent):
         guest.send(str(i))
-    until(lambda: guest.stats.buffered_packets + guest.stats.dropped_packets == sent, "every frame held or counted")
+        if i % 1000 == 0:  # otherwise the tap's queue in the kernel may overflow first
+            guest.wait_counted(i + 1)
+    guest.wait_counted(sent)
     held = guest.stats.buffered_packets
     assert guest.stats.buffered_bytes <= LIMIT
     assert guest.netbuf.dropped() == {"vif1.0": sent - held}
