@@ -19,7 +19,7 @@ TEXT = "from SIGKILL of a guest's host and primary to the replica's first respon
 RUNS = {Size.SMALL: 1, Size.FULL: 200}
 HEARTBEAT = "20ms"
 # Five heartbeats: on a busy machine two may be late, and that must not cause a failover.
-PEER_TIMEOUT = {Size.SMALL: "1s", Size.FULL: "100ms"}  # SMALL only shows that the scenario runs
+PEER_TIMEOUT = {Size.SMALL: "5s", Size.FULL: "100ms"}  # SMALL only shows that the scenario runs
 MEDIAN, MOST = Goal(250), Goal(500)  # ms
 RETRY = 0.005  # s until a request is repeated, and so how exactly the first answer is timed
 

@@ -18,6 +18,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
+from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -56,9 +57,7 @@ class Hosts:
             "DISK_METER": str(self._meter),
             "DISK_METER_PLANT": "1" * plant,
         }
-        secondary = self.rig.secondary(
-            "--namespace", target, "--peer-timeout", "2s", "--engine-restart-timeout", "60s"
-        ).ready()
+        secondary = self.rig.secondary("--namespace", target, "--engine-restart-timeout", "60s").ready()
         primary = self.rig.primary(self.info(source).domid, "--namespace", source, "--interval", "20ms")
         self.rig.environment = plain
         primary.state("protected")
@@ -126,6 +125,7 @@ def _bytes_read(pid: int) -> int:
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
     with nothing_leaks(), Rig(tmp_path) as rig:
+        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         address = f"127.0.0.1:{rig.udp_port()}"
         with closing(UdpTransport(address)) as transport:
             yield Hosts(rig, transport, address)

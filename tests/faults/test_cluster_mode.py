@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -50,9 +50,10 @@ class Member(Host):
     def adopt(self, record: ClusterRecord, peer: Member | None = None) -> None:
         permits.adopt(self.records, self.run_dir, UUID, self.id, record, peer.endpoint if peer else None)
 
-    def start_engine(self) -> Daemon:
+    def start_engine(self, *arguments: str) -> Daemon:
         selection = "--uuid", UUID, "--namespace", self.namespace
-        return self.start("primary", "primary", *selection, "--no-metrics", "--interval=20ms", "--heartbeat=50ms")
+        options = "--no-metrics", "--interval=20ms", "--heartbeat=50ms"
+        return self.start("primary", "primary", *selection, *options, *arguments)
 
     def command(self, role: str, name: str, **arguments: Any) -> Any:
         return send_command(self.entries(role)[0], name, **arguments)
@@ -155,12 +156,13 @@ def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_bra
     engine = cluster.protect(alpha, beta)
     alpha.write("one")
     alpha.detach(engine)
-    beta.claim(2)
+    with suppress(DaemonError):  # another thread stores the claim, so the process may die before it replies
+        beta.claim(2)
     secondary.wait()
     beta.run_secondary()
     assert beta.replica()["state"] == "claimed"
 
-    engine = alpha.start_engine()
+    engine = alpha.start_engine("--peer-timeout=1s")
     until(lambda: beta.status("secondary")["dropped"].get("HELLO"), "an ignored HELLO", PATIENCE)
     until(lambda: alpha.status("primary").get("peer_lost"), "the timeout of the standby", PATIENCE)
     beta.promote(cluster.swap(beta, None, Cause.FAILOVER))

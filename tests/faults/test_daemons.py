@@ -38,11 +38,12 @@ from checkpointd.util.spawn import module_command
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
 from tests.support.processes import state_of, stop_process, until
+from tests.support.rigs.installation import PEER_TIMEOUT, PEER_TIMEOUT_ENVIRONMENT
 
 DOMID = 4
 TIMEOUT = 60.0  # s; expires only if the test fails
-QUICK = ("--peer-timeout", "1s", "--engine-restart-timeout", "0s")
-PEER_TIMEOUT_NS = 1_000_000_000  # as in QUICK
+QUICK = ("--engine-restart-timeout", "0s")
+PEER_TIMEOUT_NS = PEER_TIMEOUT * 1_000_000_000
 
 
 @dataclass
@@ -57,6 +58,7 @@ class Site:
     @classmethod
     def build(cls, directory: Path, *arguments: str) -> Site:
         rig = Rig(directory)
+        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         address = f"127.0.0.1:{rig.udp_port()}"
         try:
             guest = rig.guest_is_up(rig.guest(DOMID, "--listen", address, *arguments))
@@ -177,6 +179,13 @@ def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: 
     since = secondary.catch_up()
     site.guest.kill()
     primary.kill()
+
+    def last_heartbeat_is_processed() -> bool:
+        """A heartbeat that is still queued at the SIGTERM would count as contact after it."""
+        ages = {each["uuid"]: each["last_heartbeat_age_ns"] for each in status_of(site.rig, secondary)["domains"]}
+        return bool(ages[site.info.uuid] - ages[healthy] > PEER_TIMEOUT_NS // 10)
+
+    until(last_heartbeat_is_processed, "several later heartbeats of the healthy guest")
     assert secondary.stop() == 0
     secondary.catch_up()
     states = secondary.notifications[since:]
@@ -270,7 +279,7 @@ def test_guest_shutdown_causes_no_failover(site: Site, verb: str, code: int) -> 
         found: dict[str, Any] = status_of(site.rig, secondary)["domains"][0]
         return found
 
-    until(lambda: domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "twice the heartbeat timeout")
+    until(lambda: domain()["last_heartbeat_age_ns"] > PEER_TIMEOUT_NS + 1e9, "1 s beyond the heartbeat timeout")
     assert domain()["state"] == "invalidated"
     assert not EmbeddedHypervisor("secondary", site.rig.run_dir).domains()
 
@@ -333,12 +342,12 @@ def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None
 
 def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> None:
     """A frozen secondary receives no heartbeats, which proves nothing about the primary. The session must continue."""
-    primary, secondary = site.protect("--peer-timeout", "2s")
+    primary, secondary = site.protect("--peer-timeout", f"{PEER_TIMEOUT + 1}s")
     session = status_of(site.rig, secondary)["domains"][0]["session"]
     secondary.catch_up()
     before = len(secondary.notifications)
     stop_process(secondary.pid)
-    primary.state("disconnected")  # after 2 s, twice the secondary's timeout
+    primary.state("disconnected")  # 1 s after the secondary's timeout
     since = primary.catch_up()
     os.kill(secondary.pid, signal.SIGCONT)
     primary.state("protected", since=since)
@@ -449,6 +458,7 @@ def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
 def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path: Path) -> None:
     """This happens when one guest was started on this host, and the other was promoted."""
     with Rig(tmp_path) as rig:
+        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         rig.secondary().ready()
         for namespace in ("primary", "secondary"):
             rig.guest_is_up(rig.guest(DOMID, "--namespace", namespace, "--name", f"of-{namespace}"))

@@ -133,8 +133,9 @@ def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
 
     until(lambda: found("compared"), "a comparison")
     for damaged in (0, 1):
-        change()
-        assert secondary.replica(store).difference
+        with engine.no_epochs():  # otherwise the repair may precede the comparison
+            change()
+            assert secondary.replica(store).difference
         until(lambda: found("differences") == 1 + damaged, "the difference")  # noqa: B023 - called immediately
         protected(engine)
         assert_consistent(secondary, store)

@@ -21,6 +21,7 @@ from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_contex
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import get, metrics_of, resource_usage, status_of, url_of
 from tests.support.processes import until
+from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
 from tests.support.rigs.pair import MS, Pair
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,7 @@ class Protected:
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
+        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         rig.guest_is_up(rig.guest(4, "--memory", "8MiB", "--program", "dirty:200@20"))
         self.secondary = rig.secondary().ready()
         self.primary = rig.primary(4, "--interval", "20ms")

@@ -90,7 +90,8 @@ def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping
 
 def test_primary_with_stalled_guest_keeps_the_replica(pair: Pair) -> None:
     """The guest's host process is stopped or starved, so the replica may be the only usable copy."""
-    guest, secondary, engine = pair.protected(stall_timeout=1000 * MS, suspend_timeout=200 * MS)
+    # The stall timeout also sets the limit of the watchdog, which would end this process on a busy machine.
+    guest, secondary, engine = pair.protected(stall_timeout=3000 * MS, suspend_timeout=200 * MS)
     stop_process(guest.process.pid)
     try:
         until(lambda: engine.thread.over or secondary.state(guest) in ("invalidated", "active"), "the engine's exit")

@@ -108,11 +108,6 @@ def assert_new_engine_syncs(pair: Pair, guest: Guest, secondary: Secondary) -> N
     assert secondary.replica(guest).equal
 
 
-def wait_step(guest: Guest) -> None:
-    step = guest.step
-    until(lambda: guest.step > step, "a step of the guest")
-
-
 def test_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
     """Regression test: a guest of 1 MiB crashed the engine with the default arena of 32 MiB."""
     guest, secondary, _ = pair.protected(memory=MIB, checkpoint_buffer=32 * MIB)
@@ -142,7 +137,7 @@ def test_hypervisor_call_always_failing_loses_no_dirty_pages(pair: Pair, point: 
     secondary = pair.secondary()
     engine = pair.engine(guest, secondary, mapping_budget=2 * MIB, audit_pages=0)
     until(lambda: _failed(engine) >= 3, f"failures of {point}")
-    wait_step(guest)
+    guest.wait_step()
     engine.stop()
     assert engine.thread.error is None
     failpoints.arm("")
@@ -185,7 +180,7 @@ def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pai
     assert isinstance(engine.thread.error, HypervisorError)
     failpoints.arm("")
     engine.stop()
-    wait_step(guest)
+    guest.wait_step()
     assert toolstack.query(guest.info).buffering
     assert_new_engine_syncs(pair, guest, secondary)
     assert toolstack.query(guest.info).buffering
@@ -200,7 +195,7 @@ def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> N
     finally:
         os.kill(guest.info.host.pid, signal.SIGCONT)
     engine.acked_beyond(2)
-    wait_step(guest)
+    guest.wait_step()
     engine.committed()
     assert engine.states == ["syncing", "protected"]
     assert secondary.replica(guest).equal
@@ -328,7 +323,7 @@ def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
     assert opened_when == ["invalidated"]
     assert not toolstack.query(guest.info).buffering
-    wait_step(guest)
+    guest.wait_step()
 
 
 def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:

@@ -8,13 +8,17 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from checkpointd.demo.rig import Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.primary.machine import output_delay
 from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
 from tests.support.processes import until
+from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
 from tests.support.rigs.pair import MS, Pair, Table
 from tests.support.rigs.proxy import Proxy
 
@@ -50,8 +54,11 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     assert secondary.replica(guest).equal
 
 
-def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair) -> None:
+def test_guest_with_network_disk_is_released_and_not_protected_again(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Deadlock: the guest suspends only after its disk request has left, and the request waits for that epoch."""
+    monkeypatch.setattr(output_delay, "PROMPT_SUSPEND_NS", 60_000 * MS)  # a busy machine may delay the engine's poll
     asks: list[bool] = []  # the guest has a disk request outstanding, and cannot suspend
     late: list[bool] = []  # a suspend request has timed out
     stops: list[bool] = []  # the guest has suspended after that
@@ -99,9 +106,10 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair)
 def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_path: Path) -> None:
     """On a slow link, a new engine needs a minute to receive the digests of the secondary's pages."""
     with nothing_leaks(), Rig(tmp_path) as rig, closing(Proxy(rig.ports["bulk"])) as link:
+        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         address = f"127.0.0.1:{rig.udp_port()}"
         rig.guest_is_up(rig.guest(4, "--listen", address, "--memory", "64MiB"))
-        secondary = rig.secondary("--peer-timeout", "1s").ready()
+        secondary = rig.secondary().ready()
         via = ("--secondary", f"127.0.0.1:{rig.ports['control']}:{link.port}", "--max-output-delay", "1s")
         engine = rig.primary(4, *via)
         engine.state("protected")

@@ -19,9 +19,11 @@ from checkpointd.util.errors import OwnershipError, SplitBrainError
 from tests.support.oracles.resources import get, url_of
 from tests.support.processes import until
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
+from tests.support.rigs.installation import PEER_TIMEOUT
 
 NEWER = "written-on-beta"
 FORCE = (NAME, "--force")
+FAILOVER = f"{PEER_TIMEOUT}s"  # the peer timeout in tests that need a failover
 Hosts = tuple[Host, Host]
 
 
@@ -61,6 +63,8 @@ def assert_refused(guest: Daemon, hint: str) -> None:
 
 def assert_split_brain(source: Host, target: Host, kept: str) -> None:
     primary = source.try_protect(target)
+    if primary.process.poll() is None:  # it was accepted, and acknowledged writes reach the volume later
+        until(lambda: not target.has(kept), "the resync that should have been refused")
     assert target.has(kept), "the only copy was overwritten"
     assert primary.process.poll() == SplitBrainError.exit_code, primary.tail()
     assert f"checkpointd discard {NAME}" in primary.tail() or f"checkpointd discard {UUID}" in primary.tail()
@@ -111,7 +115,7 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
 
 def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) -> None:
     alpha, beta = hosts
-    running = protected(alpha, beta, timeout="2s")
+    running = protected(alpha, beta, timeout=FAILOVER)
     os.truncate(beta.volume, 2 * beta.volume.stat().st_size)
     fail_over(beta, *running)
     domid = beta.hypervisor.find(uuid=UUID).domid
@@ -122,7 +126,7 @@ def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) ->
 
 def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
-    fail_over(beta, *protected(alpha, beta, timeout="1s"))
+    fail_over(beta, *protected(alpha, beta, timeout=FAILOVER))
     alpha.start_secondary()
     beta.shut_down(beta.protect(alpha))
     alpha.do("failover", *FORCE)
@@ -136,7 +140,7 @@ def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
 def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, where: str, accident: str) -> None:
     """The backups are from before the failover: in them alpha is the owner, and beta has an ancestor of its disk."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, timeout="1s")
+    guest, primary, secondary = protected(alpha, beta, timeout=FAILOVER)
     victims = {"alpha": [alpha], "beta": [beta], "both": [alpha, beta]}[where]
     backups = [host.back_up_state() if accident == "restored" else None for host in victims]
     fail_over(beta, guest, primary, secondary)
@@ -156,7 +160,7 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     alpha, beta = hosts
     alpha.shut_down(alpha.boot())
     backup = alpha.back_up_state()  # of a guest that was never protected
-    fail_over(beta, *protected(alpha, beta, timeout="1s"))
+    fail_over(beta, *protected(alpha, beta, timeout=FAILOVER))
     beta.shut_down()
     alpha.lose_state(backup)
     assert_refused(alpha.try_boot(), "lost, restored or copied")
@@ -166,7 +170,7 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
 def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_path: Path) -> None:
     """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, timeout="1s", disk=disk)
+    guest, primary, secondary = protected(alpha, beta, timeout=FAILOVER, disk=disk)
     keys, address = (alpha.directory / "state/keys").resolve(), f"127.0.0.1:{Rig.udp_port()}"
     with Host(short_tmp_path / "c", "primary", keys, address) as gamma:
         if disk != "0B":
@@ -187,7 +191,7 @@ def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_
 def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     """The old host has not rebooted, which proves nothing about a failover."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, timeout="1s")
+    guest, primary, secondary = protected(alpha, beta, timeout=FAILOVER)
     fail_over(beta, guest, primary, secondary)
     assert_refused(alpha.try_boot(), "The guest runs on the peer")
     forced = alpha.run("standalone", *FORCE)

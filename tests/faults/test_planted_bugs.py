@@ -160,6 +160,7 @@ def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bo
     guest, secondary, engine = pair.protected("dirty:16@200", compression="off")  # send the arena's bytes unchanged
     taker = engine.service._memory
     with engine.at_rest():
+        guest.wait_step()  # so that the epoch has pages
         held = engine.epoch
         engine.gate.hold(lambda header: header.kind is Kind.PAGES and header.epoch == held)
         if planted:
@@ -279,7 +280,7 @@ def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
     if planted:
         until(lambda: engine.service._peer.session is not session, "a new session")
         assert plant.missed
-        assert "invalidated" in secondary.states
+        until(lambda: "invalidated" in secondary.states, "the state change, which is published after the request")
     else:
         engine.acked_beyond(guest.info.nr_pfns // 32 + 1)  # a full pass of the audit
     found = secondary.alarm(guest)
@@ -384,15 +385,15 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
         _commit_at_start(secondary, guest)
     engine.acked_beyond(2)
     with engine.at_rest():
+        guest.wait_step()  # so that the epoch differs from the last acked one
         held = engine.epoch
         engine.gate.hold(lambda header: header.epoch > held or (header.epoch == held and header.kind is cut))
     until(lambda: engine.gate.waiting, "an epoch cut short")
     driver = secondary.driver(guest)
     until(lambda: _arrived(driver._receiver.assembler, held), "its pages on the secondary")
     guest.kill()
-    secondary.wait(guest, "active", "failed")
     found = ""
-    if secondary.state(guest) == "failed":
+    if secondary.wait(guest, "active", "failed") == "failed":
         found = secondary.alarm(guest)
         assert "torn" in found
         secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
@@ -417,14 +418,15 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
 
     if planted:
         worker.commit = forgetful  # type: ignore[method-assign]  # the plant
+    guest.wait_step()  # so that the device state changes
     engine.committed()
     found = secondary.replica(guest).difference
     guest.kill()
-    secondary.wait(guest, "active", "failed")
-    if secondary.state(guest) == "failed":
+    failed = secondary.wait(guest, "active", "failed") == "failed"
+    if failed:
         assert "its device state does not match its memory" in secondary.alarm(guest)
         secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
-    assert (secondary.state(guest) == "failed") == bool(found)
+    assert failed == bool(found)
     assert_detected(found, planted)
 
 

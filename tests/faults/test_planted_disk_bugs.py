@@ -60,8 +60,8 @@ def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: b
     recorder = engine.domain.disks.write_log
     if planted:
         take = recorder.take
+        early.append(0)  # first, because the engine may call the plant at once
         recorder.take = lambda closed: take(min(closed, early[-1]))  # type: ignore[method-assign]  # the plant
-        early.append(0)
         until(lambda: len(early) > 1, "a pause")
     engine.committed()
     assert_detected(secondary.replica(guest).difference, planted)
@@ -166,8 +166,9 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     engine.gate.hold(lambda header: in_resync())
     until(in_resync, "the resync")
     guest.kill()
-    until(lambda: secondary.state(guest) in ("failed", "active") or _has_no_replica(secondary, guest), "a decision")
-    found = secondary.alarm(guest) if secondary.state(guest) == "failed" else ""
+    # A failed failover is retried, and its alarm follows the state. The published states are not affected by either.
+    until(lambda: {"failed", "active"} & {*secondary.states} or _has_no_replica(secondary, guest), "a decision")
+    found = secondary.alarm(guest) if "failed" in secondary.states else ""
     assert secondary.state(guest) != "active"
     secondary.stop_without_waiting()
     assert_detected(found, planted)

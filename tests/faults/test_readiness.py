@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -56,12 +57,13 @@ def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, pyt
     )
     namespace = pair.directory / "run" / "embedded" / "secondary"
 
-    def clear() -> None:
-        if namespace.exists():
-            namespace.rename(away)
-        namespace.touch()
+    def replace_with_file() -> None:
+        while not namespace.is_file():  # a readiness check may create the directory again between the two steps
+            if namespace.exists():
+                namespace.rename(tempfile.mkdtemp(dir=pair.directory))
+            namespace.touch()
 
-    check_readiness_follows(secondary, f"Cannot create {namespace}", clear, namespace.unlink)
+    check_readiness_follows(secondary, f"Cannot create {namespace}", replace_with_file, namespace.unlink)
     guest.kill()
     secondary.wait(guest, "active")
 

@@ -15,7 +15,8 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.wire.keys import KeyStore
 from tests.support.oracles.leaks import nothing_leaks
-from tests.support.processes import until
+from tests.support.processes import until, wait_exited
+from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
 
 TIMEOUT = 60.0  # s; expires only if the test fails
 DOMID = 4
@@ -42,6 +43,8 @@ def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
     for name in ("a", "b"):
         shutil.copytree(tmp_path / "keys", tmp_path / name / "state" / "keys")
     with nothing_leaks(), Rig(tmp_path / "a") as a, Rig(tmp_path / "b") as b:
+        for host in (a, b):
+            host.environment |= PEER_TIMEOUT_ENVIRONMENT
         address = f"127.0.0.1:{Rig.udp_port()}"
         a.guest_is_up(a.guest(DOMID, "--listen", address, "--disk", f"{DISK >> 20}MiB"))
         standby = {host: host.secondary("--engine-restart-timeout", "0s").ready() for host in (a, b)}
@@ -72,6 +75,7 @@ def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
             guest = guest_on(host, namespace)
             client.request("poweroff")
             until(lambda: not EmbeddedHypervisor(namespace, host.run_dir).domains(), "the guest's shutdown")
+            wait_exited(guest.host)  # the process keeps the domain ID locked until it exits
             options = ("--uuid", guest.uuid, "--namespace", namespace, "--disk", f"{DISK >> 20}MiB")
             host.guest_is_up(host.guest(DOMID, "--listen", address, *options))
             assert client.get("n").value == "4", "saved by the guest on the other host"

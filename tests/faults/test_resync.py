@@ -149,7 +149,10 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     until(
         lambda: value_of(secondary.metrics, "disks_resynced_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync"
     )
-    assert value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow
+    until(  # this gauge is set after the other one
+        lambda: value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow,
+        "the state of the undo log",
+    )
     volume = secondary.volume(guest)
     host_dir = EmbeddedHypervisor("secondary", guest.run_dir).records(pair.directory / "state").host_dir
     guest.kill()

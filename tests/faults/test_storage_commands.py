@@ -18,6 +18,7 @@ from checkpointd.demo.rig import Rig
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError, VolumeSizeError
 from tests.support.processes import until
+from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -55,6 +56,7 @@ class Site:
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     with closing(Rig(tmp_path)) as rig:
+        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         yield Site(rig)
 
 

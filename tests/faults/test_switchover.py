@@ -38,7 +38,6 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             mode = ("--mode", "colo") if turn == 2 else ()  # the third primary inherits it
             primary = source.protect(target, *mode)
             primary.state("protected")
-            assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)
             lines = map(str.split, meter.read_text().splitlines())
             read.append(sum(int(nbytes) for what, nbytes in lines if what == "read"))
             assert client.incr("n").value == str(turn)  # only in memory
@@ -49,6 +48,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
                 assert target.command("switchover", NAME)[0] == NoSuchDomainError.exit_code
             code, output = source.command("switchover", NAME, "--to", "localhost")
             assert (code, primary.wait()) == (0, 0)
+            assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)  # the log is complete only at exit
             assert "(paused for " in output
             assert f"checkpointd primary {NAME} --secondary " in output
             assert source.domain is None

@@ -41,19 +41,23 @@ def await_colo(cluster: ClusterClient, owner: str) -> str:
     return standby
 
 
-def freeze_after_vouch(owner: ClusterHost, standby: ClusterHost, client: KvClient) -> int:
-    """Stop the primary while only the secondary VM has the last increment of the counter. Return the counter."""
+def freeze_after_vouch(owner: ClusterHost, standby: ClusterHost, client: KvClient) -> tuple[int, int]:
+    """Stop the primary while only the secondary VM has the last increment of the counter. Return the counter, and the
+    VM's base.
+    """
     (primary,) = owner.rig.entries("primary")
     while True:
         value = int(client.incr("counter").value)
         stop_process(primary.pid)
-        if replica_on(standby).get("copy_to_promote") == "secondary-vm":
-            return value
+        if (replica := replica_on(standby)).get("copy_to_promote") == "secondary-vm":
+            return value, replica["committed_epoch"]
         os.kill(primary.pid, signal.SIGCONT)
 
 
 @pytest.mark.slow
-def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode() -> None:
+def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "5s")  # an overloaded machine must not look like a lost host
+    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
     with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), members=1) as rig:
         alpha, beta, gamma = rig.hosts.values()
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
@@ -67,10 +71,13 @@ def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode()
             assert await_colo(cluster, "alpha") == "beta"
             assert beta.hypervisor.guests() == {}, "the secondary VM is not the guest"
 
-            value = freeze_after_vouch(alpha, beta, client)
+            value, base = freeze_after_vouch(alpha, beta, client)
             alpha.power_off()
             assert await_colo(cluster, "beta") == "gamma"
-            assert replica_on(beta)["promoted_copy"] == "secondary-vm"
+            replica = replica_on(beta)
+            copy, epoch = replica["promoted_copy"], replica["committed_epoch"]
+            # Rarely, a checkpoint was in transit when the primary stopped. Its ack supersedes the VM.
+            assert (copy, epoch) == ("secondary-vm", base) or epoch > base
             assert int(client.incr("counter").value) == value + 1
 
             gamma.run("switchover", "web")

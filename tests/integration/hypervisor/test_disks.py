@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import select
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import pytest
@@ -44,16 +45,23 @@ def epoch(table: Table, disks: Disks) -> tuple[int, int]:
 
 
 def copy(table: Table, disks: Disks, shadow: ShadowDisk, since: int = 0) -> tuple[int, int]:
-    """Copy the disk while the guest writes. Returns the bytes logged meanwhile, and the last epoch."""
-    disks.write_log.start()
-    disks.watch()
-    disks.copy(0, disks.write_log.written_after(0, since))
-    recorded, deadline = 0, time.monotonic() + PATIENCE
-    while disks.write_log.copy_left:
-        assert time.monotonic() < deadline, f"{disks.write_log.copy_left} bytes are still not copied"
-        recorded += shadow.take(disks.write_log, disks.write_log.close_epoch())
-    closed, _ = epoch(table, disks)
-    return recorded + shadow.take(disks.write_log, closed), closed
+    """Copy the disk while the guest writes. Returns the bytes logged meanwhile, and the last epoch.
+
+    If this thread is delayed, the log overflows. The copy then starts again, as an engine's does.
+    """
+    deadline = time.monotonic() + PATIENCE
+    while True:
+        assert time.monotonic() < deadline, "the write log always overflows"
+        disks.write_log.start()
+        disks.watch()
+        disks.copy(0, disks.write_log.written_after(0, since))
+        recorded = 0
+        with suppress(WriteLogOverflowError):
+            while disks.write_log.copy_left:
+                assert time.monotonic() < deadline, f"{disks.write_log.copy_left} bytes are still not copied"
+                recorded += shadow.take(disks.write_log, disks.write_log.close_epoch())
+            closed, _ = epoch(table, disks)
+            return recorded + shadow.take(disks.write_log, closed), closed
 
 
 def assert_equal(backend: EmbeddedRig, info: DomainInfo, step: int, volume: Path) -> None:
@@ -70,12 +78,20 @@ def test_epoch_contains_exactly_the_completed_writes(backend: EmbeddedRig, tmp_p
     wait_step(info, 300)
     recorded, _ = copy(table, disks, shadow)
     assert recorded >= SIZE
-    for _ in range(10):
+    compared = 0
+    for _ in range(30):
         wait_step(info, toolstack.query(info).step + 50)
         closed, step = epoch(table, disks)
         wait_step(info, step + 50)  # these writes belong to the next epoch
-        assert shadow.take(disks.write_log, closed) < SIZE // 4
+        try:
+            assert shadow.take(disks.write_log, closed) < SIZE // 4
+        except WriteLogOverflowError:  # this thread was delayed
+            copy(table, disks, shadow)
+            continue
         assert_equal(backend, info, step, shadow.path)
+        if (compared := compared + 1) == 10:
+            break
+    assert compared == 10
 
 
 def test_new_engine_copies_only_changed_regions(backend: EmbeddedRig, tmp_path: Path) -> None:

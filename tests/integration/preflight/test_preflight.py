@@ -26,13 +26,14 @@ from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.toolstack import migration_detect
-from checkpointd.preflight.client import TIMEOUT
 from checkpointd.preflight.gather import gather
 from checkpointd.preflight.local_checks import exit_code, run_checks
 from checkpointd.preflight.result import CheckResult, Verdict
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
 from checkpointd.wire.keys import KeyStore
-from tests.support.rigs.pair import Guest, Pair, Secondary
+from tests.support.rigs.pair import MS, Guest, Pair, Secondary
+
+TIMEOUT = 4.0  # s to connect, and without a heartbeat; a busy machine may delay a thread for seconds
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ def guest(pair: Pair) -> Guest:
 
 @pytest.fixture
 def secondary(pair: Pair) -> Secondary:
-    return pair.secondary()
+    return pair.secondary(peer_timeout=int(TIMEOUT * 1000) * MS)
 
 
 def check(pair: Pair, ports: tuple[int, int], timeout: float = TIMEOUT, **options: Any) -> list[CheckResult]:
@@ -96,7 +97,7 @@ def test_check_in_cluster_queries_only_the_standby_and_needs_no_fence(
     options = PrimaryOptions(run_dir=pair.directory / "run", state_dir=state_dir, domid=4, hypervisor="embedded")
 
     def passed() -> set[str]:
-        results = run_checks(gather(options, in_cluster=True))
+        results = run_checks(gather(options, TIMEOUT, in_cluster=True))
         assert [result for result in results if result.verdict is not Verdict.OK] == []
         return {result.name for result in results} & {"standby", "ports", "fence", "peer loss"}
 
@@ -174,7 +175,7 @@ def test_start_gate_query_reports_replica_and_running_guest(pair: Pair, guest: G
 def test_unreachable_port_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
     control, bulk = secondary.ports
     for ports in ((free_port(), bulk), (control, free_port())):
-        results = check(pair, ports, timeout=1.0)
+        results = check(pair, ports, timeout=TIMEOUT if ports[0] == control else 1.0)
         assert set(refused(results)) == {"ports"}
         assert exit_code(results) == WireError.exit_code
         result = refused(results)["ports"]
@@ -195,7 +196,7 @@ def test_secondary_replies_again_after_a_failed_check(
 
 
 def test_secondary_with_another_key_is_refused(pair: Pair, guest: Guest, secondary: Secondary, tmp_path: Path) -> None:
-    results = check(pair, secondary.ports, timeout=1.0, state_dir=tmp_path / "elsewhere")
+    results = check(pair, secondary.ports, state_dir=tmp_path / "elsewhere")
     assert "key" in refused(results)["ports"].message
     assert set(refused(results)) == {"ports"}
 

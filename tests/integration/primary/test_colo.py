@@ -64,10 +64,14 @@ def await_reason(engine: Engine, code: str) -> None:
 def test_vouched_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> None:
     client, engine = start(pair)
     await_colo(engine)
+    # The first VM may have started from a checkpoint that precedes the packet mirror. It then needs another one.
+    until(lambda: client.set("key", "first") and colo(engine).released_by_comparison, "the first vouch")
+    await_colo(engine)
+    before = colo(engine).released_by_comparison
     with engine.no_epochs():
         for number in range(20):
             client.set("key", str(number))
-    until(lambda: colo(engine).released_by_comparison >= 20, "the count")
+    until(lambda: colo(engine).released_by_comparison >= before + 20, "the count")
     assert re.search(r"^checkpointd_colo_active{.*} 1.0$", engine.metrics.text(), re.MULTILINE)
     until(lambda: client.random() and engine.service.status().early_epochs["diverged"], "a divergence")
     until(lambda: colo(engine).divergences, "its count")
@@ -82,8 +86,8 @@ def test_output_without_vouch_gets_a_checkpoint(pair: Pair, monkeypatch: pytest.
         monkeypatch.setattr(WaitingFrames, "buffered", lambda *_: None)
     client, engine = start(pair)
     await_colo(engine)
-    client.set("key", "value")
-    assert engine.service.status().early_epochs["output-late"] >= 1
+    # A checkpoint that has already begun may release the first reply.
+    until(lambda: client.set("key", "value") and engine.service.status().early_epochs["output-late"], "the trigger")
 
 
 def test_vouch_for_another_output_epoch_releases_nothing_and_falls_back(

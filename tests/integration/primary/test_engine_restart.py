@@ -26,6 +26,7 @@ from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import NoSuchDomainError, RefusedError
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
+from tests.support.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
 ARENA_PAGES = 512  # all of the guest's memory
@@ -51,10 +52,15 @@ def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> N
     assert secondary.replica(guest).equal
 
 
-def test_newly_attached_engine_is_not_treated_as_stuck(pair: Pair, tmp_path: Path) -> None:
+def test_newly_attached_engine_is_not_treated_as_stuck(
+    pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The secondary probes the host after the new engine has attached, but before its HELLO arrives."""
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", LIMIT)
+    monkeypatch.setattr("checkpointd.secondary.guest.fencer.PROBE_TIMEOUT", LIMIT)
     guest = pair.guest()
-    secondary = pair.secondary(engine_restart_timeout=int(LIMIT) * 1000 * MS)
+    # The first engine has to detach within the peer timeout.
+    secondary = pair.secondary(engine_restart_timeout=int(LIMIT) * 1000 * MS, peer_timeout=4000 * MS)
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
@@ -142,7 +148,7 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
     a HELLO_ACK of the old session must not start the full sync in the new one.
     """
     guest = pair.guest()
-    secondary = pair.secondary()
+    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
     service = engine.service
@@ -157,11 +163,12 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
     service._memory.take = held  # type: ignore[method-assign]  # keeps the loop busy
     assert busy.wait(LIMIT)
     me = secondary.service._context.identity
-    welcome = messages.HelloAck(service._peer.session.number, 1, 1, 1, False, 1 << 30, me)
+    discarded = service._peer.session.number
+    welcome = messages.HelloAck(discarded, 1, 1, 1, False, 1 << 30, me)
     for word in (messages.ResyncRequest("audit"), welcome, messages.ResyncRequest("audit")):
         service._deliver(word)
     go.set()
-    engine.wait("connecting", "syncing")
+    until(lambda: service._peer.session.number != discarded, "a new session")
     engine.wait("protected")
     engine.committed()
     assert (
@@ -233,7 +240,7 @@ def test_watchdog_timeout_exceeds_idle_loop_period(pair: Pair, monkeypatch: pyte
 
     monkeypatch.setattr(service, "Watchdog", Watched)
     second = 1000 * MS
-    secondary = pair.secondary()
+    secondary = pair.secondary(peer_timeout=int(LIMIT) * second)
     engine = pair.engine(
         pair.guest(),
         secondary,

@@ -13,7 +13,7 @@ import pytest
 from tests.support import ROOT
 
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
-LIMIT = 120.0  # s; the tutorial takes about 10 s
+LIMIT = 120.0  # s; the tutorial takes about 15 s
 UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
 AS_USER = ["--user", "--map-root-user"]
 # SIOCSIFFLAGS, IFF_UP: `ip link set lo up` without iproute2.
@@ -54,6 +54,7 @@ def test_tutorial_with_two_failovers_prints_documented_output(tmp_path: Path) ->
         if lines is commands:
             script += [terminal(again), PROTECTED]
     own = {"CHECKPOINTD_STATE_DIR": str(tmp_path / "state"), "CHECKPOINTD_RUN_DIR": str(tmp_path / "run")}
+    own["CHECKPOINTD_PEER_TIMEOUT"] = "4s"  # an overloaded machine must not look like a lost host
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
         [*unshare, "bash", "-c", "\n".join(script)],

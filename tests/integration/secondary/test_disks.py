@@ -15,7 +15,7 @@ from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
+from tests.support.rigs.secondary import INFO, LONG_PEER_TIMEOUT_NS, ScriptedEngine, SecondaryLab, lab_in
 from tests.support.status import problem_text
 
 if TYPE_CHECKING:
@@ -66,8 +66,8 @@ def test_synced_epoch_is_reported_and_survives_restart(lab: SecondaryLab) -> Non
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     assert volume(lab) == X
-    engine.close()
     lab.restart_secondary(peer_timeout=60 * 10**9)
+    engine.close()
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("epoch") == 2, "what is left")
     assert lab.secondary.domain()["state"] == SecondaryState.WAITING
     again = lab.engine(session=8, info=GUEST, first_epoch=3)
@@ -80,8 +80,8 @@ def test_synced_epoch_is_reported_and_survives_restart(lab: SecondaryLab) -> Non
 def test_volume_replaced_while_down_is_overwritten_only_after_discard(lab: SecondaryLab) -> None:
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
-    engine.close()
     lab.secondary.close()
+    engine.close()
     (lab.directory / "xvda").write_bytes(b"?" * SIZE)
     lab.restart_secondary(peer_timeout=60 * 10**9)
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("state") == "unknown", "the scan of the volumes")
@@ -123,7 +123,7 @@ def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab)
 
 
 def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
-    lab.restart_secondary(disk_journal=MIB)
+    lab.restart_secondary(disk_journal=MIB, peer_timeout=LONG_PEER_TIMEOUT_NS)
     protected(lab).close()
     engine = lab.engine(session=8, info=GUEST)
     assert engine.wait(m.HelloAck).disks.epoch > 0

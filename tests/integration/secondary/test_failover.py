@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import queue
 import threading
 import time
 from contextlib import closing
@@ -24,7 +25,16 @@ from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, PEER_TIMEOUT_NS, TAIL, SecondaryLab, page_of
+from tests.support.rigs.secondary import (
+    INFO,
+    LIMIT_S,
+    LONG_PEER_TIMEOUT_NS,
+    OTHER,
+    PEER_TIMEOUT_NS,
+    TAIL,
+    SecondaryLab,
+    page_of,
+)
 from tests.support.status import problem_text
 
 
@@ -121,6 +131,24 @@ def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) ->
     back.protect(2, fill=2)
     lab.secondary.wait_state(SecondaryState.STANDBY)
     assert lab.secondary.hypervisor.started == []
+
+
+def test_lost_primary_stays_unreachable_after_a_late_tick(lab: SecondaryLab) -> None:
+    """Otherwise `failover --force` would be refused, and a stopping secondary would exit with the only copy."""
+    lab.secondary.fence.result = FenceResult(False, "no reply")
+    lab.engine().protect().close()
+    lab.secondary.wait_state(SecondaryState.FAILED)
+    service, found = lab.secondary.service, queue.SimpleQueue[tuple[bool, bool]]()
+    (driver,) = service._drivers.values()
+
+    def late_tick() -> None:
+        assert driver._liveness.detector
+        driver._liveness.detector._last_tick_ns -= LONG_PEER_TIMEOUT_NS
+        driver.tick(service._clock())
+        found.put((driver.machine.can_force, driver.machine.has_only_copy))
+
+    service._server.post(late_tick)
+    assert found.get(timeout=LIMIT_S) == (True, True)
 
 
 @pytest.mark.parametrize("in_probe", [False, True])
@@ -287,6 +315,7 @@ def test_fence_check_runs_at_session_start_and_each_minute(lab: SecondaryLab, tm
         lambda: (failover_monitor.due_ns or 0) > time.monotonic_ns() + monitor.CHECK_INTERVAL_NS // 2,
         "the next check in a minute",
     )
+    until(lambda: not failover_monitor._background._call.running, "the end of the last check")
     ipmi.touch()
     assert lab.secondary.service.not_ready()
     failover_monitor.due_ns = 0  # a minute later
@@ -334,12 +363,14 @@ def lost_engine(lab: SecondaryLab) -> SupervisorLink:
 def keep_reporting(supervisor: SupervisorLink, seconds: float) -> None:
     """Have the supervisor report the engine lost for this long."""
     end = time.monotonic() + seconds
-    until(lambda: answered(supervisor, LOST, m.EngineLostAck) and time.monotonic() > end, f"{seconds} s")
+    while time.monotonic() < end:
+        answered(supervisor, LOST, m.EngineLostAck)
+    answered(supervisor, LOST, m.EngineLostAck)  # the previous one may have been sent long before the end
 
 
 def test_unreachable_engine_with_live_neighbour_does_not_get_host_fenced(lab: SecondaryLab) -> None:
     """The engine hangs, or its connection is dead. A fence command cannot distinguish the two."""
-    lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=4 * PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=LONG_PEER_TIMEOUT_NS)
     lab.secondary.fence.view = HostProbe(None, None, "it cannot be probed")
     other, engine = lab.engine(session=8, info=OTHER), lab.engine()
     other.protect()
@@ -374,7 +405,7 @@ def beside(lab: SecondaryLab) -> Path:
     fenced = lab.directory / "fenced"
     fence = ["/usr/bin/touch", str(fenced)]
     lab.restart_secondary(
-        own_fence=True, fence_command=fence, engine_restart_timeout=10**12, peer_timeout=4 * PEER_TIMEOUT_NS
+        own_fence=True, fence_command=fence, engine_restart_timeout=10**12, peer_timeout=LONG_PEER_TIMEOUT_NS
     )
     neighbour = replace(OTHER, host=replace(OTHER.host, pid=OTHER.host.pid + 1))
     other, engine = lab.engine(session=8, info=neighbour), lab.engine()
@@ -404,23 +435,24 @@ def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, 
 
 
 def test_supervisor_reports_running_guest_waits_indefinitely(lab: SecondaryLab) -> None:
+    lab.restart_secondary(peer_timeout=LONG_PEER_TIMEOUT_NS)
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         domain = lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
         assert "the guest is released; engine 4711 died" in problem_text(domain["reason"])
-        keep_reporting(supervisor, 2 * PEER_TIMEOUT_NS / 1e9)
+        keep_reporting(supervisor, 1 + LONG_PEER_TIMEOUT_NS / 1e9)
         assert lab.secondary.domain()["state"] == SecondaryState.ENGINE_LOST
         lab.engine(session=8).protect(2)
         lab.secondary.wait_state(SecondaryState.STANDBY)
         supervisor.send(LOST)  # of the old session: dropped
-    dropped = lab.secondary.service.status
-    until(lambda: dropped().dropped.get("ENGINE_LOST"), "the old session's message")
+        status = lab.secondary.service.status
+        until(lambda: status().dropped.get("ENGINE_LOST"), "the old session's message")  # a close would discard it
     assert lab.secondary.domain()["state"] == SecondaryState.STANDBY
     assert lab.secondary.fence.calls == []
 
 
 def test_supervisor_timeout_fails_over(lab: SecondaryLab) -> None:
-    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS, peer_timeout=LONG_PEER_TIMEOUT_NS)
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
@@ -430,7 +462,7 @@ def test_supervisor_timeout_fails_over(lab: SecondaryLab) -> None:
 
 def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
     """The engine is lost, the guest runs beyond the restart timeout, and then its host becomes unreachable."""
-    lab.restart_secondary(engine_restart_timeout=PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=PEER_TIMEOUT_NS, peer_timeout=LONG_PEER_TIMEOUT_NS)
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         keep_reporting(supervisor, 1 + PEER_TIMEOUT_NS / 1e9)  # reported in whole seconds
@@ -454,7 +486,7 @@ def test_suspect_replica_is_reported_and_waits_for_override(
     lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the planted bug
     lab.secondary.fence.result = FenceResult(True, "it is off")
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
-    assert "these last events in the bug report" in caplog.text
+    until(lambda: "these last events in the bug report" in caplog.text, "the trace")
     assert "epochs [9] wait for their commit" in problem_text(lab.secondary.domain()["suspect"])
     lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -511,6 +543,7 @@ def test_supervisor_of_guest_migrated_back_is_not_refused(lab: SecondaryLab, res
 
 def test_invalidate_from_supervisor_is_answered(lab: SecondaryLab) -> None:
     """The engine and its connection are gone."""
+    lab.restart_secondary(peer_timeout=LONG_PEER_TIMEOUT_NS)
     engine = lab.engine().protect()
     engine.close()
     with closing(lab.supervisor()) as supervisor:
@@ -525,7 +558,7 @@ def test_invalidate_from_supervisor_is_answered(lab: SecondaryLab) -> None:
 
 
 def test_guest_ended_after_engine_loss_is_invalidated(lab: SecondaryLab) -> None:
-    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS, peer_timeout=LONG_PEER_TIMEOUT_NS)
     lab.engine().protect().close()
     with closing(lab.supervisor()) as supervisor:
         answered(supervisor, m.End(EndReason.POWEROFF), m.Invalidated)

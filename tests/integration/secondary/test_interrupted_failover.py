@@ -56,6 +56,11 @@ class Scene:
             self.context, self.keys, self.ports, session=session, static=STATIC, tail=tail(EPOCH), **more
         )
 
+    def disconnect(self, engine: ScriptedEngine) -> None:
+        """Close the engine, and let the peer timeout of its session start."""
+        engine.close()
+        (self.folder / f"closed-{engine.session}").touch()
+
     def protect_and_die(self, point: str) -> None:
         """Replicate two epochs, disconnect the primary, and kill the secondary at the failpoint `point`."""
         with self.process(point) as secondary:
@@ -64,7 +69,7 @@ class Scene:
                 engine.protect(1)
                 engine.protect(EPOCH, fill=3)
             finally:
-                engine.close()
+                self.disconnect(engine)
             assert secondary.wait(TIMEOUT) == -signal.SIGKILL
 
     @contextmanager
@@ -128,7 +133,7 @@ def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
             until(lambda: (scene.xen.get(UUID) or {}).get("epochs"), "xl has not taken in an epoch")
             secondary.kill()
         finally:
-            engine.close()
+            scene.disconnect(engine)
     until(lambda: (scene.xen.get(UUID) or {}).get("name") == INFO.name, "xl has not finished it")
     assert scene.pauses == 1
     with scene.restarted():
@@ -139,7 +144,7 @@ def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
             assert back.control.send(m.Invalidate("stopped"))
             back.wait(m.Invalidated)
         finally:
-            back.close()
+            scene.disconnect(back)
 
 
 @pytest.mark.parametrize("point", ["secondary.fencing", "secondary.after-fence", "secondary.fence-recorded"])
@@ -165,7 +170,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
             assert back.control.send(m.Invalidate("stopped"))  # otherwise closing the engine would cause a failover
             back.wait(m.Invalidated)
         finally:
-            back.close()
+            scene.disconnect(back)
             assert scene.fences() == (point != "secondary.fencing")
     with scene.restarted() as secondary:
         assert secondary.service.status().domains == (), "it is over"
@@ -219,7 +224,7 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
             engine.send(engine.frames(EPOCH, {1: 3}, writes=written(0, 0, b"x" * 512, 2)))
             engine.wait(m.Committed, EPOCH)
         finally:
-            engine.close()
+            scene.disconnect(engine)
         assert secondary.wait(TIMEOUT) == -signal.SIGKILL
     runs = image or point == "xl.sealed"
     with scene.restarted() as restarted:
@@ -299,4 +304,4 @@ def refused_as(scene: Scene, code: str) -> None:
         assert back.wait(m.Refused).code == code
         assert not any(isinstance(got, m.HelloAck) for got in back.got)
     finally:
-        back.close()
+        scene.disconnect(back)

@@ -346,9 +346,9 @@ def test_restart_during_promotion_of_vm_does_not_start_image(pair: Pair) -> None
 
 def test_vm_stays_copy_to_promote_in_new_session_until_its_first_ack(pair: Pair) -> None:
     pair.vouch()
-    pair.engine.control.close()
-    pair.engine = pair.lab.engine(session=8, info=GUEST, static=STATIC, first_epoch=5)
+    old, pair.engine = pair.engine, pair.lab.engine(session=8, info=GUEST, static=STATIC, first_epoch=5)
     pair.engine.wait(m.HelloAck)
+    old.control.close()  # not earlier, because its peer timeout could expire before the new HELLO
     assert pair.secondary.domain()["copy_to_promote"] == "secondary-vm"
     pair.fail_over()
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)

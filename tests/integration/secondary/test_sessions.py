@@ -26,7 +26,7 @@ from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
 from tests.support.fakes.scripts import script
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, PEER_TIMEOUT_NS, SecondaryLab
+from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, LONG_PEER_TIMEOUT_NS, OTHER, PEER_TIMEOUT_NS, SecondaryLab
 from tests.support.status import problem_text
 
 
@@ -301,6 +301,7 @@ def test_precopy_part_without_memory_is_not_retried_endlessly(
     monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     until(lambda: lab.secondary.domain()["state"] == SecondaryState.SYNCING, "the replica is dropped")
+    until(lambda: "was rejected" in problem_text(lab.secondary.domain()["alarm"]), "the rejection of the part")
     echoes = sum(isinstance(got, m.HeartbeatAck) for got in engine.got)
     engine.wait(m.HeartbeatAck, echoes + 20)  # long enough for thousands
     # Once each for the prefetch, the overlay and the image. The primary resends the part after a QUERY.
@@ -399,6 +400,7 @@ def test_close_error_of_one_guest_still_closes_others(lab: SecondaryLab, monkeyp
 
 
 def test_bad_frame_suspends_only_its_session_and_keeps_replica(lab: SecondaryLab) -> None:
+    lab.restart_secondary(peer_timeout=LONG_PEER_TIMEOUT_NS)
     engine, other = lab.engine(), lab.engine(session=17, info=OTHER)
     engine.protect()
     other.protect()
@@ -415,8 +417,8 @@ def test_bad_frame_suspends_only_its_session_and_keeps_replica(lab: SecondaryLab
 
 def test_restarted_secondary_acks_nothing_of_old_session(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
-    engine.close()
     lab.restart_secondary()
+    engine.close()
     back = lab.engine(resume=True)
     welcome = back.wait(m.HelloAck)
     assert (welcome.last_epoch, welcome.replica_epoch, welcome.has_image) == (0, None, False)

@@ -26,8 +26,13 @@ LIMITS = replace(recorder.LIMITS, arena=1 << 20)
 
 def test_each_epoch_matches_oracle(primary: Side, tmp_path: Path) -> None:
     info, path = primary.guest("dirty:300@50", pages=1024), tmp_path / "stream"
+
+    def done(count: int) -> bool:
+        wait_step(info, toolstack.query(info).step + 2)  # the guest may not be scheduled within the interval
+        return count == EPOCHS
+
     with closing(primary.hypervisor.attach(info.domid)) as domain:
-        ends = recorder.record(domain, path, 0.01, lambda count: count == EPOCHS, LIMITS)
+        ends = recorder.record(domain, path, 0.01, done, LIMITS)
     data = path.read_bytes()
     assert (len(ends), ends[-1]) == (EPOCHS, len(data))
     report = verify([data])

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def rig(tmp_path: Path) -> Iterator[Rig]:
+def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
+    # The tests count connections by their HELLOs, so a late reply must not cause a repetition.
+    monkeypatch.setattr("checkpointd.wire.session.HELLO_RETRY_NS", 10**12)
     with wire_rig(tmp_path) as rig:
         yield rig
 

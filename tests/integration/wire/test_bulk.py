@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+FULL = 1 + CREDIT // (MIB + HEADER_BYTES)  # frames; the first one is confirmed before the secondary stalls
+
 
 @pytest.fixture
 def rig(tmp_path: Path) -> Iterator[Rig]:
@@ -65,7 +67,7 @@ def assert_true(value: bool) -> None:
 def send_until_full(link: BulkLink) -> int:
     """Return the number of frames that the link accepted."""
     memory, sent = bytes(MIB), 0
-    while sent < 500 and link.send(pages(sent), memory, timeout_s=0.5):
+    while sent < 500 and link.send(pages(sent), memory, timeout_s=LIMIT_S if sent < FULL else 0.5):
         sent += 1
     return sent
 
@@ -74,8 +76,7 @@ def test_bytes_in_flight_never_exceed_credit(rig: Rig) -> None:
     go = stalled(rig)
     link = rig.bulk()
     sent = send_until_full(link)
-    # The first one was confirmed before the secondary stalled.
-    assert sent == 1 + CREDIT // (MIB + HEADER_BYTES)
+    assert sent == FULL
     assert link._unconfirmed <= CREDIT
     assert link.confirmed == MIB + HEADER_BYTES
     assert not link.problem

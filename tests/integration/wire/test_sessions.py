@@ -38,15 +38,17 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture
-def rig(tmp_path: Path) -> Iterator[Rig]:
+def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
+    # The tests count connections by their HELLOs, so a late reply must not cause a repetition.
+    monkeypatch.setattr("checkpointd.wire.session.HELLO_RETRY_NS", 10**12)
     with wire_rig(tmp_path) as rig:
         yield rig
 
 
 def test_session_opens_and_heartbeats_are_acknowledged(rig: Rig) -> None:
     link = rig.link()
-    link.hello(HELLO)
     link.progress(epoch=5, phase=2, count=99)
+    link.hello(HELLO)
     until(lambda: len(rig.secondary.beats()) >= 5 and len(rig.rtts) >= 3, "heartbeats")
     assert rig.secondary.hellos() == [HELLO]
     counts = [beat.count for beat in rig.secondary.beats()]

@@ -238,14 +238,14 @@ class _ColoScenario(Scenario):
         """Check that the checkpoint is promoted only by force, because the VM has ended as the copy to promote."""
         on = self.on
         self.report.vm_was_copy = True
-        on.clients.no_replies_for(0.1)  # a client may still read a reply that has left before the kill
         self.check(on.clients.no_replies_for(SETTLED / 2), "a guest has replied without an override")
         self.check(not on.hypervisor("secondary").domains(), "the checkpoint was promoted without an override")
         self.report.violations += on.clients.abort() + on.prove_replies()
         self.report.replies = len(on.clients.seen)
         assert on.info is not None
         self.report.violations += check_exit(on.rig.start("failover", "failover", on.info.uuid, "--force"), 0)
-        on.process_of(SECONDARY).state("active")
+        # Each retry of the failover sends two notifications, and those beyond net.unix.max_dgram_qlen are dropped.
+        until(lambda: on.secondary_status().get("state") == "active", "the failover after the override")
         self.report.failed_over = True
         self.report.violations += on.prove_guest("secondary")  # the operator has accepted the loss of later writes
 

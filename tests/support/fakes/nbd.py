@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.block.nbd_device import DEAD_TIMEOUT, MARGIN, TIMEOUT
+from checkpointd.block.nbd_device import DEAD_TIMEOUT, MARGIN
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 READ, WRITE, DISCONNECT, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 2, 3, 4, 6
 REQUEST = struct.Struct(">IIQQI")  # struct nbd_request: magic, type, handle, offset, length
 REPLY = struct.Struct(">IIQ")  # struct nbd_reply: magic, error, handle
+# s; replaces the kernel's timeout of one second, which a healthy server exceeds on a busy machine. A request to a dead
+# server is resent without this delay.
+REPLY_TIMEOUT = 10.0
 
 
 class Device:
@@ -67,7 +70,6 @@ class Device:
                 if command == READ:
                     self._reads[handle] = length
             assert server is not None
-            sent = time.monotonic()
             head = REQUEST.pack(0x25609513, command, handle, MARGIN + offset, length)
             try:
                 with self._sending:
@@ -76,7 +78,8 @@ class Device:
                 self._drop(server)
                 continue
             with self._changed:
-                if self._changed.wait_for(lambda: handle in self._answers, sent + TIMEOUT - time.monotonic()):  # noqa: B023
+                self._changed.wait_for(lambda: handle in self._answers or self._server is not server, REPLY_TIMEOUT)  # noqa: B023
+                if handle in self._answers:
                     return self._answers.pop(handle)
             self._drop(server)
         raise TimeoutError(f"device {self.name} has had no server for {DEAD_TIMEOUT} s")
@@ -93,6 +96,7 @@ class Device:
         with self._changed:
             if self._server is server:
                 self._server = None
+                self._changed.notify_all()
         with suppress(OSError):  # it is already closed
             server.shutdown(socket.SHUT_RDWR)
 

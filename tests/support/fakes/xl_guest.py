@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import struct
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -42,10 +43,13 @@ INFO = DomainInfo(UUID, 7, "guest", NR_PFNS, NR_PFNS, "xen", HostIdentity("boot"
 RESERVATION: Any = SimpleNamespace(
     acquire=lambda: None, started=lambda builder, domid=None: None, name=lambda wanted: wanted, made=True
 )
-# PATIENT is for tests in which nothing hangs. HASTY is for tests that wait for a timeout, so all are short except that
-# for starting xl, which may be slow on a busy machine.
+# PATIENT is for tests in which nothing hangs. Each of the others shortens only the timeout that a test waits for,
+# because any other step may be slow on a busy machine.
 PATIENT = XlTimeouts(20.0, 20.0, 20.0, 20.0, 20.0)
-HASTY = XlTimeouts(banner=20.0, domain=2.0, stall=2.0, exit=2.0, destroy=2.0)
+SHORT_BANNER = replace(PATIENT, banner=0.5)
+SHORT_DOMAIN = replace(PATIENT, domain=2.0)
+SHORT_STALL = replace(PATIENT, stall=2.0)
+SHORT_EXIT = replace(PATIENT, exit=2.0)
 PATIENCE = 20.0  # s; for events that normally take milliseconds
 
 Pages = dict[int, bytes]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import threading
 import time
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.kv import KvLoad, KvTimeoutError, UdpTransport
 from checkpointd.hypervisor.embedded.lib import lib
+from tests.support.processes import TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -47,13 +49,24 @@ class RecordingTransport:
         self._udp.send(data)
 
     def receive(self, timeout: float) -> bytes | None:
-        data = self._udp.receive(timeout)
-        if data is not None:
-            client, sequence, step, *_ = data.split(b" ", 3)
-            with self._changed:
+        if not self._is_readable(timeout):
+            return None
+        with self._changed:  # for count(), a reply is either in the socket or recorded
+            data = self._udp.receive(0)
+            if data is not None:
+                client, sequence, step, *_ = data.split(b" ", 3)
                 self.seen.append(Reply(client + b" " + sequence, int(step), data.rpartition(b" ")[2]))
-                self._changed.notify_all()
+            self._changed.notify_all()
         return data
+
+    def _is_readable(self, timeout: float = 0.0) -> bool:
+        return bool(select.select([self._udp._socket], [], [], timeout)[0])
+
+    def count(self) -> int:
+        """Return the number of replies, once the running client has read all that have arrived."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._is_readable(), TIMEOUT)
+            return len(self.seen)
 
     def disconnect(self) -> None:
         self._disconnected = True
@@ -104,10 +117,11 @@ class Clients:
 
     def no_replies_for(self, seconds: float) -> bool:
         """Return whether no client receives a reply for this long, although all keep sending requests."""
+        counts = [transport.count() for transport in self._transports]
         until = time.monotonic() + seconds
         return not any(
             transport.wait_reply(count, max(0.0, until - time.monotonic()))
-            for transport, count in [(transport, len(transport.seen)) for transport in self._transports]
+            for transport, count in zip(self._transports, counts, strict=True)
         )
 
     def finish(self) -> list[str]:

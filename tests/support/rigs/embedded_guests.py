@@ -11,7 +11,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.hypervisor.embedded.kv import RETRY, KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_exit
 
@@ -98,6 +98,7 @@ class Side:
             process.communicate(timeout=PATIENCE)
 
 
-def client_of(info: DomainInfo, transports: list[UdpTransport], name: str = "c") -> KvClient:
+def client_of(info: DomainInfo, transports: list[UdpTransport], name: str = "c", *, retry: float = RETRY) -> KvClient:
+    """Each retry is another step of the guest. A test that counts steps passes PATIENCE as `retry`."""
     transports.append(UdpTransport(str(info.config["address"])))
-    return KvClient(transports[-1], name, timeout=PATIENCE)
+    return KvClient(transports[-1], name, retry=retry, timeout=PATIENCE)

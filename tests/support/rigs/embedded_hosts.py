@@ -13,8 +13,8 @@ from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.spawn import module_command
-from tests.support.processes import until
-from tests.support.rigs.installation import wait_booted
+from tests.support.processes import until, wait_exited
+from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT, wait_booted
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,6 +33,7 @@ class Host(Rig):
         """`keys`: the key directory of both hosts. `address`: the guest's address on either host."""
         directory.mkdir()
         super().__init__(directory)
+        self.environment |= PEER_TIMEOUT_ENVIRONMENT
         self.namespace, self.address = namespace, address
         (directory / "state/keys").symlink_to(keys)
         self.hypervisor = EmbeddedHypervisor(namespace, self.run_dir)
@@ -120,17 +121,20 @@ class Host(Rig):
 
     def shut_down(self, *ending: Daemon) -> None:
         """Power the guest off, and wait until it and these processes have exited."""
+        host = self.hypervisor.find(uuid=UUID).host
         self.send_command("poweroff")
         for daemon in ending:
             assert daemon.wait() == 0, daemon.tail()
         until(lambda: not self.hypervisor.domains(), "the guest's shutdown")
+        wait_exited(host)  # the process keeps the domain ID locked until it exits
 
     def has(self, value: str) -> bool:
         """Return whether this host's volume contains a value."""
         return value.encode() in self.volume.read_bytes()
 
     def back_up_state(self) -> Path:
-        return shutil.copytree(self.state, self.directory / "backup")
+        temporary = shutil.ignore_patterns("*.new")  # a running process may rename these during the copy
+        return shutil.copytree(self.state, self.directory / "backup", ignore=temporary)
 
     def lose_state(self, backup: Path | None = None) -> None:
         """Remove the ownership records and journals, and restore `backup` if one is given."""

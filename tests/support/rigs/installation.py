@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 DOMID = 4
 GUEST = ("--memory", "4MiB", "--disk", "4MiB")
 INTERVAL = "20ms"  # many epochs per second, so that the n-th hit of a failpoint comes soon
-PEER_TIMEOUT = 1.0  # s; twenty missed heartbeats, which is enough margin on a shared machine
+PEER_TIMEOUT = 3  # s; a busy machine may deschedule a daemon, or the test that has stopped one, for 2 s
+PEER_TIMEOUT_ENVIRONMENT = {"CHECKPOINTD_PEER_TIMEOUT": f"{PEER_TIMEOUT}s"}  # applies to both daemons
 NEVER = "1h"  # an engine restart timeout that never expires within a test
 CLIENTS = 3
 GRACE = 10.0  # s for killed or orphaned processes to exit
@@ -53,6 +54,7 @@ class Installation:
     ) -> None:
         """`diverging`: see KvLoad."""
         self.rig = Rig(directory)
+        self.rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         self._engine_restart = engine_restart_timeout
         self._keep = directory / "keep"
         self.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(self._keep)
@@ -91,9 +93,7 @@ class Installation:
 
     def start_secondary(self, *arguments: str, faults: str = "") -> Daemon:
         self.secondary = self.rig.secondary(
-            *("--peer-timeout", f"{PEER_TIMEOUT * 1000:.0f}ms", "--engine-restart-timeout", self._engine_restart),
-            *arguments,
-            faults=faults,
+            "--engine-restart-timeout", self._engine_restart, *arguments, faults=faults
         ).ready()
         return self.secondary
 

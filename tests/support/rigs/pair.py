@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
+    from checkpointd.daemon.history import StateChange
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
     from checkpointd.secondary.guest.driver import GuestDriver
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
 MS = 1_000_000  # ns
 LIMIT = 30.0  # s, for any wait; only a failure reaches it
 POLL = 0.002  # s
+PEER_TIMEOUT = 3000 * MS  # a busy machine may deschedule the thread that sends heartbeats for 2 s
 
 
 class Guest:
@@ -113,6 +115,11 @@ class Guest:
         before = self.step
         self.transport().send(datagram.encode())
         until(lambda: self.step > before, f"a step that consumes {datagram!r}")
+
+    def wait_step(self) -> None:
+        """Wait for another step of a program that runs without input."""
+        before = self.step
+        until(lambda: self.step > before, "a step of the guest")
 
     def kill(self) -> None:
         """SIGKILL its host, as a power failure would."""
@@ -254,7 +261,7 @@ class Secondary:
             chosen = {
                 "control_port": 0,
                 "bulk_port": 0,
-                "peer_timeout": 1000 * MS,
+                "peer_timeout": PEER_TIMEOUT,
                 "engine_restart_timeout": 0,
                 "disk_journal": DISK_JOURNAL,
                 "metrics": ListenAddress("127.0.0.1", 0),
@@ -269,10 +276,15 @@ class Secondary:
                 metrics=self.metrics,
             )
             self.states: list[str] = []
-            self.service.on_state = lambda change: self.states.append(change.state)
+            self._published: dict[str, str] = {}  # the last of `states` for each guest, by UUID
+            self.service.on_state = self._on_state
             self.thread = _Thread("secondary", self.service.run)
             self.thread.start()
             self._stack = stack.pop_all()
+
+    def _on_state(self, change: StateChange) -> None:
+        self.states.append(change.state)
+        self._published[change.uuid] = str(change.state)
 
     @property
     def ports(self) -> tuple[int, int]:
@@ -287,11 +299,19 @@ class Secondary:
     def state(self, guest: Guest) -> str:
         return str(self.driver(guest).machine.state)
 
-    def wait(self, guest: Guest, *states: str) -> None:
-        until(
-            lambda: guest.info.uuid in self.service._drivers and self.state(guest) in states,
-            f"the secondary in {' or '.join(states)}; it was in {self.states}",
-        )
+    def wait(self, guest: Guest, *states: str) -> str:
+        """Wait for one of these states, and for the instructions of its transition, such as an alarm. Return that
+        state, which may have ended since.
+        """
+        uuid, state = guest.info.uuid, ""
+
+        def reached() -> bool:
+            nonlocal state
+            state = self.state(guest) if uuid in self.service._drivers else ""
+            return state in states and self._published.get(uuid, state) == state
+
+        until(reached, f"the secondary in {' or '.join(states)}; it was in {self.states}")
+        return state
 
     def alarm(self, guest: Guest) -> str:
         return str(self.driver(guest).status().alarm or "")
@@ -370,7 +390,7 @@ class Engine:
                 "heartbeat": 20 * MS,
                 "checkpoint_buffer": 4 << 20,
                 "mapping_budget": 64 << 20,
-                "peer_timeout": 1000 * MS,
+                "peer_timeout": PEER_TIMEOUT,
                 "max_output_delay": 0,  # a busy test machine must not invalidate the replica
                 "metrics": ListenAddress("127.0.0.1", 0),
                 **options,
@@ -431,6 +451,7 @@ class Engine:
             self.states: list[str] = []
             self.service.on_state = lambda change: self.states.append(change.state)
             self._between = threading.Lock()
+            self._taken_at = -1  # the loop's progress counter at the last checkpoint
             self._take = self.service._memory.take
             self.service._memory.take = self._taken  # type: ignore[method-assign]  # the tap
             self.thread = _Thread("engine", self.service.run)
@@ -439,6 +460,7 @@ class Engine:
 
     def _taken(self, *arguments: Any, **options: Any) -> Any:
         with self._between:
+            self._taken_at = self.service._progress
             return self._take(*arguments, **options)
 
     @contextmanager
@@ -456,8 +478,8 @@ class Engine:
         self.machine._next_arena = lambda: None  # type: ignore[method-assign]  # the tap
         while True:
             with self.no_epochs():
-                time.sleep(POLL)  # a captured epoch is in flight a moment later
-                if self.machine.in_flight == 0:
+                # A captured epoch counts as in flight only once the loop has passed it to the machine.
+                if self.service._progress > self._taken_at and self.machine.in_flight == 0:
                     del self.machine._next_arena
                     yield
                     return
@@ -482,7 +504,8 @@ class Engine:
             lambda: self.machine.state in states or self.thread.over,
             f"the engine in {' or '.join(states)}; it was in {self.states}",
         )
-        assert self.machine.state in states, f"the engine ended instead: {self.thread.ending or self.thread.error!r}"
+        reached = not self.thread.over or self.machine.state in states  # a running engine may have left the state again
+        assert reached, f"the engine ended instead: {self.thread.ending or self.thread.error!r}"
 
     def committed(self) -> None:
         """Wait until the replica includes the guest's current state."""

@@ -42,7 +42,7 @@ from tests.support import DISK_JOURNAL
 from tests.support.processes import until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from checkpointd.ha.failover_log import FailoverLog
@@ -51,7 +51,8 @@ if TYPE_CHECKING:
     from checkpointd.wire.sockets import Context
 
 LIMIT_S = 20.0  # for any wait
-PEER_TIMEOUT_NS = 1_000_000_000  # a busy machine may delay a thread for a large part of this
+PEER_TIMEOUT_NS = 1_000_000_000  # counts from the close of an engine; see stabilize_peer_timeout()
+LONG_PEER_TIMEOUT_NS = 4 * PEER_TIMEOUT_NS  # for a test that must send something between that close and the timeout
 NR_PFNS = 1024
 HOST = HostIdentity("boot", 1, 1)
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", NR_PFNS, NR_PFNS, "fake", HOST)
@@ -157,8 +158,26 @@ class FakeHypervisor:
         return Domain()
 
 
+def stabilize_peer_timeout(service: SecondaryService, is_open: Callable[[int | None], bool]) -> None:
+    """Make the peer timeout independent of scheduling. Call this before run().
+
+    It does not expire while the engine of a session `is_open`, however late its heartbeats are.
+    """
+
+    def tick() -> None:
+        now_ns = service._clock()
+        for driver in service._drivers.values():
+            if (detector := driver._liveness.detector) and is_open(driver.machine.session.number):
+                detector._credited_ns = now_ns
+        service._tick()
+
+    service._server._on_tick = tick
+
+
 class SecondaryRig:
-    def __init__(self, directory: Path, context: Context, keys: KeyStore, **more: Any) -> None:
+    def __init__(
+        self, directory: Path, context: Context, keys: KeyStore, is_open: Callable[[int | None], bool], **more: Any
+    ) -> None:
         self.hypervisor = FakeHypervisor(directory)
         self.fence = FakeFence()
         played = not more.pop("own_fence", False)
@@ -181,6 +200,7 @@ class SecondaryRig:
             metrics=self.metrics,
             make_fence=(lambda *_: self.fence) if played else None,
         )
+        stabilize_peer_timeout(self.service, is_open)
         self.ports = self.service.ports
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
@@ -199,6 +219,10 @@ class SecondaryRig:
 
     def wait_state(self, state: SecondaryState, info: DomainInfo = INFO) -> dict[str, Any]:
         until(lambda: self.domain(info)["state"] == state or self.failures, f"state {state}")
+        # The state is visible before the server thread has executed its instructions, and has updated reason and alarm.
+        handled = threading.Event()
+        self.service._server.post(handled.set)
+        until(lambda: handled.is_set() or not self._thread.is_alive(), "the end of the state change")
         assert not self.failures
         return self.domain(info)
 
@@ -312,8 +336,11 @@ class SecondaryLab:
         self.primary_keys, self.secondary_keys = KeyStore(directory / "primary-keys"), KeyStore(directory / "keys")
         self.secondary_keys.trust("alpha", self.primary_keys.own().public)
         self.primary_keys.trust("beta", self.secondary_keys.own().public)
-        self.secondary = SecondaryRig(directory, self.context, self.secondary_keys)
         self.engines: list[ScriptedEngine] = []
+        self.secondary = SecondaryRig(directory, self.context, self.secondary_keys, self._is_open)
+
+    def _is_open(self, session: int | None) -> bool:
+        return any(engine.session == session and not engine.control._closing for engine in self.engines)
 
     def engine(self, session: int = 7, **more: Any) -> ScriptedEngine:
         ports = self.secondary.ports
@@ -329,7 +356,7 @@ class SecondaryLab:
     def restart_secondary(self, **options: Any) -> None:
         started = self.secondary.hypervisor
         self.secondary.close()
-        self.secondary = SecondaryRig(self.directory, self.context, self.secondary_keys, **options)
+        self.secondary = SecondaryRig(self.directory, self.context, self.secondary_keys, self._is_open, **options)
         self.secondary.hypervisor.started += started.started
 
     def close(self) -> None:

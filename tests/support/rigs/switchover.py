@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.control import send_command
@@ -14,7 +14,7 @@ from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from checkpointd.util.errors import HypervisorError
+from checkpointd.util.errors import DaemonError, HypervisorError
 from checkpointd.util.proc import kill, start_time
 from checkpointd.wire.keys import KeyStore
 from tests.support.oracles.leaks import nothing_leaks
@@ -136,7 +136,8 @@ def interrupt(directory: Path, point: str, victim: str) -> str:
         client.set("saved", "on disk")
         client.save("saved")
         client.set("unsaved", "in memory")
-        send_command(source.entries("primary")[0], "switchover")
+        with suppress(DaemonError):  # the engine may stop at the failpoint before it has replied
+            send_command(source.entries("primary")[0], "switchover")
         stopped = engine if point.startswith("primary") else secondary
         assert wait_stopped(stopped.pid), "the failpoint was not reached"
 
@@ -162,6 +163,7 @@ def interrupt(directory: Path, point: str, victim: str) -> str:
         assert booted or rebooted or client.get("unsaved").value == "in memory"
         client.set("after", "the fault")
         client.save("after")
+        until(lambda: source.runs_guest or target.runs_guest, "the domain, which replies before it is listed")
         assert source.runs_guest != target.runs_guest
         if target.runs_guest:
             until(lambda: source.domain is None and not has_primary(source.directory / "state", UUID), "the cleanup")

@@ -1,7 +1,7 @@
 """A complete secondary for Xen guests on a fake host in a directory, which tests can kill and restart.
 
 As a program: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`. Images are kept on disk if
-FOLDER/images exists.
+FOLDER/images exists. The peer timeout of a session starts when FOLDER/closed-SESSION exists.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from checkpointd.secondary.service import SecondaryService
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
 from tests.support.fakes.xl import FakeDomains
+from tests.support.rigs.secondary import stabilize_peer_timeout
 
 if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
@@ -116,6 +117,7 @@ class XenSecondary:
             metrics=SecondaryMetrics(list(SecondaryState)),
             make_fence=lambda *_: CountingFence(folder),
         )
+        stabilize_peer_timeout(self.service, lambda session: not (folder / f"closed-{session}").exists())
 
     def close(self) -> None:
         """Call this after run() has returned."""

@@ -198,7 +198,8 @@ def check_results(name: str, printed: str) -> None:
     assert measurements
     for measurement in measurements:
         assert measurement["ours"]["n"] > 0
-        if measurement["ratio"]:
+        # `latency` subtracts a measured baseline, so its results can be negative on a busy machine.
+        if measurement["ratio"] and name != "latency":
             assert measurement["ratio"]["median"] > 0
 
 

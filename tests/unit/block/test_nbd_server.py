@@ -50,6 +50,8 @@ class HostWithDisks(PrimaryHost):
         """Open the write log, and wait for the server that the current supervisor starts."""
         self._clients.append(WriteLogClient(self.nbd, disks or DISKS))
         assert self._clients[-1].wait_for_server(TIMEOUT)
+        # The server is recorded before it receives its sockets, and exits if the supervisor dies in between.
+        assert self.kernel.devices[0].ask(FLUSH) == (0, b"")
         return self._clients[-1]
 
     def start_engine(self, **disks: int) -> WriteLogClient:
@@ -325,7 +327,6 @@ def test_next_engine_with_other_disks_gets_a_new_server(host: HostWithDisks) -> 
 def test_server_inherits_no_descriptor_of_the_supervisor(host: HostWithDisks) -> None:
     """An inherited domain lock would keep every later engine out once the supervisor is killed."""
     host.start_engine()
-    host.kernel.devices[0].ask(FLUSH)
     targets = map(os.readlink, Path(f"/proc/{host.wait_nbd_pid()}/fd").iterdir())
     names = sorted("socket" if target.startswith("socket") else Path(target).name for target in targets)
     assert names == ["half-full", "server.lock", *["socket"] * (len(DISKS) + 1)]

@@ -114,13 +114,13 @@ def test_status_without_daemons_succeeds_unless_exit_code_is_given(run: Run) -> 
 
 def test_table_has_one_line_per_guest(fake: FakeDaemons, run: Run) -> None:
     fake.primary()
-    fake.secondary(STANDBY, unsafe=("--unsafe-no-fencing",))
+    fake.secondary(replace(STANDBY, since=time.time() - 7200), unsafe=("--unsafe-no-fencing",))
     code, text = run("--exit-code")
     assert code == 0
     head, first, second, *note = text.splitlines()
     assert head.split() == list(status.HEADS)
     assert first.split() == ["kv", "primary", "protected", "3m", "192.0.2.2", "120ms", "100ms", "1.2ms", "22us", "-"]
-    assert second.split() == ["kv", "secondary", "standby", "0s", "192.0.2.1", "-", "-", "-", "-", "-"]
+    assert second.split() == ["kv", "secondary", "standby", "2h", "192.0.2.1", "-", "-", "-", "-", "-"]
     assert " ".join(map(str.strip, note)) == (
         "secondary 4: UNSAFE: --unsafe-no-fencing is enabled. This disables a safety guarantee. Remove the option "
         "unless you accept that risk."

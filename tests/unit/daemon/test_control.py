@@ -20,6 +20,7 @@ from checkpointd.daemon.control import ControlServer, send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, UsageError
 from checkpointd.util.fs import short_socket_path
+from tests.support.processes import TIMEOUT
 
 
 def refuse() -> None:
@@ -102,9 +103,12 @@ def test_oversized_request_is_disconnected(server: ControlServer) -> None:
 def test_idle_client_delays_the_next_only_until_the_timeout(
     server: ControlServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "REQUEST_TIMEOUT", 0.05)
     with socket.socket(socket.AF_UNIX) as idle, short_socket_path(server.path) as short:
-        idle.connect(short)
+        with monkeypatch.context() as patch:  # the next client could miss so short a timeout too
+            patch.setattr(control, "REQUEST_TIMEOUT", 0.05)
+            idle.settimeout(TIMEOUT)
+            idle.connect(short)
+            assert idle.recv(1) == b""
         assert send_command(entry(server), "greet", name="you")
 
 

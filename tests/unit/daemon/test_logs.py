@@ -16,7 +16,8 @@ LONG = 10.0  # s; a generous timeout
 
 
 @pytest.fixture(autouse=True)
-def _no_thread_is_left() -> Iterator[None]:
+def _no_thread_is_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(logs, "CLOSE_TIMEOUT", LONG)  # tests read the output after close()
     before = set(threading.enumerate())
     yield
     for thread in set(threading.enumerate()) - before:

@@ -9,6 +9,7 @@ from pathlib import Path
 from checkpointd.daemon import registry
 from checkpointd.daemon.registry import Registration
 from checkpointd.util.proc import start_time
+from tests.support.processes import command_line, until
 
 
 def test_daemon_is_listed_until_closed(tmp_path: Path) -> None:
@@ -71,6 +72,8 @@ def test_elsewhere_finds_daemons_by_command_line(tmp_path: Path) -> None:
     }
     processes = [subprocess.Popen(words, stdin=subprocess.PIPE) for words in commands]
     try:
+        # Popen returns before the kernel has set up the arguments.
+        until(lambda: all(command_line(process.pid) for process in processes), "the command lines")
         found = {process.pid: process.role for process in registry.elsewhere()}
         assert [found.get(process.pid) for process in processes] == list(commands.values())
     finally:

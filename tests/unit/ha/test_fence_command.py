@@ -25,6 +25,7 @@ from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import ProcessWatch, identify
+from tests.support.oracles.leaks import snapshot
 from tests.support.processes import state_of, until
 
 INFO = DomainInfo(
@@ -36,12 +37,13 @@ SHORT = 0.2  # s; for commands that must time out
 
 
 @pytest.fixture(autouse=True)
-def _nothing_left() -> Iterator[None]:
-    before = len(os.listdir("/proc/self/fd"))
+def _nothing_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(program, "KILL_TIMEOUT", LIMIT)  # a command that exits later is not reaped
+    before = snapshot()  # earlier tests may have left children
     yield
-    assert len(os.listdir("/proc/self/fd")) <= before
-    with pytest.raises(ChildProcessError):  # no child is left, not even a dead one
-        os.waitpid(-1, os.WNOHANG)
+    after = snapshot()
+    assert len(after.descriptors) <= len(before.descriptors)
+    assert after.children <= before.children  # no child is left, not even a dead one
 
 
 def fence(*words: str) -> CommandFence:

@@ -161,8 +161,11 @@ def test_spinning_workload_reports_a_stall(work: Path) -> None:
             os.waitpid(process.pid, os.WUNTRACED)  # until it has stopped
             time.sleep(STOPPED)
             process.send_signal(signal.SIGCONT)
+            # The pipe may still hold older reports. There is one per second.
+            while max(report.longest_ms for report in reports) < 1000 * STOPPED and len(reports) < WAIT_LIMIT:
+                reports += stall_reports(process.stdout.readline())
             before = len(reports)
-            while len(reports) < before + 2:
+            while len(reports) == before:
                 reports += stall_reports(process.stdout.readline())
         finally:
             process.kill()

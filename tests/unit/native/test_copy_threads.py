@@ -17,6 +17,7 @@ from tests.support.fakes.hypervisor import NR_PFNS, ZERO, Guest, staged, text, w
 from tests.support.processes import TIMEOUT, until
 
 EPOCHS = 30
+SPIN = 0.0003  # s of CPU time; much more than the return from a callback takes
 
 
 @pytest.fixture(params=[0, 1, 3])
@@ -58,6 +59,7 @@ def test_arena_content_is_independent_of_thread_count(
 
 
 def test_threads_wake_only_for_large_dirty_sets(make_guest: Callable[..., Guest]) -> None:
+    exited()  # those of earlier tests
     copy_threads = CopyThreads(2)
     guest = make_guest(capacity=NR_PFNS)
 
@@ -82,15 +84,18 @@ def test_threads_wake_only_for_large_dirty_sets(make_guest: Callable[..., Guest]
     until(all_have, "CPU time of each thread")
     pause(1000, fails=True)
     copy_threads.close()
-    assert not _tasks()
+    exited()
 
 
 def test_preempted_thread_causes_exponential_backoff() -> None:
     """Waiting for that thread would extend the downtime of every pause."""
+    exited()  # those of earlier tests
     copy_threads = CopyThreads(1)
+    caller = time.pthread_getcpuclockid(threading.get_ident())
     who: set[int] = set()
     came, gone = threading.Event(), threading.Event()
     wanted = True  # the caller takes no second chunk before the worker has one
+    began = 0.0
 
     @ffi.callback("ck_work")  # type: ignore[untyped-decorator]  # cffi's
     def work(context: object, first: int, end: int) -> None:
@@ -98,7 +103,9 @@ def test_preempted_thread_causes_exponential_backoff() -> None:
         if threading.current_thread() is not threading.main_thread():
             came.set()
             assert gone.wait(TIMEOUT)
-            time.sleep(0.1)  # a hundred times the tolerated wait
+            used = time.clock_gettime(caller)
+            until(lambda: time.clock_gettime(caller) > used + SPIN, "the caller's busy wait")
+            time.sleep(time.monotonic() - began)  # half of the pause; a third is tolerated
         elif wanted:
             assert came.wait(TIMEOUT)
             gone.set()
@@ -114,8 +121,9 @@ def test_preempted_thread_causes_exponential_backoff() -> None:
         return len(who)
 
     for alone in (1, 2, 4):
-        wanted = True
+        wanted, began = True, time.monotonic()
         assert pause() == 2
+        asleep()  # a worker that still polls could join the next job
         wanted = False
         assert [pause() for _ in range(alone)] == [1] * alone
     copy_threads.close()
@@ -127,6 +135,11 @@ def asleep() -> None:
         lambda: all((task / "stat").read_text().rpartition(")")[2].split()[0] == "S" for task in _tasks()),
         "sleeping copy threads",
     )
+
+
+def exited() -> None:
+    """Wait until no copy thread exists. A thread is still listed in /proc shortly after it was joined."""
+    until(lambda: not _tasks(), "the exit of all copy threads")
 
 
 def worked() -> list[int]:

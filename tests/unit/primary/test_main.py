@@ -23,6 +23,7 @@ from checkpointd.primary import main
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.wire.keys import KeyStore
+from tests.support.processes import TIMEOUT
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 
@@ -92,9 +93,9 @@ class Toolstack:
 def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DomainInfo]:
     """Find the guest as an engine does whose predecessor has crashed."""
     records.update(UUID, lambda old: replace(old, term=1, secondary=Side.PEER))
-    monkeypatch.setattr(main, "RECREATE_TIMEOUT", 0.5)
 
     def find(hypervisor: Any, **whom: Any) -> DomainInfo:
+        monkeypatch.setattr(main, "RECREATE_TIMEOUT", TIMEOUT if hypervisor.returns else 0.5)
         whom = whom or {"uuid": UUID}
         options = PrimaryOptions(state_dir=tmp_path, run_dir=tmp_path, secondary=SecondaryAddress("b", 1, 2), **whom)
         return main._find(hypervisor, options, lambda: False)

@@ -223,6 +223,7 @@ def test_hung_action_delays_no_other_guest_and_is_not_repeated(cluster: Cluster)
     alpha, _, _ = cluster.start()
     alpha.local.hung = example_guest(1, alpha.host).spec.info.uuid
     hung = alpha.protect(1)
+    until(lambda: alpha.local.actions, "the hung action")
     alpha.wait_protected(alpha.protect(2))
     assert [type(action) for action in alpha.local.actions if action.uuid == hung] == [a.Adopt]
     assert alpha.agent.status().actions[hung] == "Adopt"

@@ -72,7 +72,7 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(directory: Pa
 
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "1MiB")
         alpha.run("protect", "web")
-        assert 'role="primary"' in scrape(port)
+        until(lambda: 'role="primary"' in scrape(port), "the metrics of the primary")
         transport = UdpTransport(str(info.config["address"]))
         load = KvLoad(transport, seed=1, pause=0.01, timeout=TIMEOUT, disk=True)
         load.start()
@@ -95,4 +95,4 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(directory: Pa
         result = load.stop()  # reads all its keys once more
         transport.close()
         assert (result.violations, result.unanswered) == ((), 0)
-        assert "Failover from beta to alpha" in alpha.run("history", "web")
+        until(lambda: "Failover from beta to alpha" in alpha.run("history", "web"), "the agent's event")

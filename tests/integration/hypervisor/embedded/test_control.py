@@ -15,7 +15,7 @@ import pytest
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import start_time
-from tests.support.rigs.pair import Guest, Pair
+from tests.support.rigs.pair import LIMIT, Guest, Pair
 
 DESCRIPTORS = 40  # the host's limit: slightly more than it has at startup
 
@@ -77,6 +77,7 @@ def test_host_out_of_descriptors_refuses_attach(pair: Pair) -> None:
                 with ExitStack() as mine:
                     for fd in descriptors:
                         mine.callback(os.close, fd)
+                    connection.settimeout(LIMIT)
                     protocol.call(connection, {"op": "detach"})
             assert is_running(guest)
             if refused == 4:  # one, two and three descriptors short; then accept() fails

@@ -8,7 +8,7 @@ import select
 import shutil
 import signal
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 import pytest
@@ -16,6 +16,7 @@ import pytest
 from checkpointd.block.tracking.baseline import SyncPoints
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded.replay import disk_step, replay
+from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from tests.support.oracles.shadow_disk import ShadowDisk
@@ -37,17 +38,24 @@ LOAD = "disk:2000@1"
 
 
 def copied(domain: Domain, path: Path) -> tuple[Disks, ShadowDisk, int]:
-    """Start the write log, and copy the guest's disk. Also returns the last epoch that the copy includes."""
+    """Start the write log, and copy the guest's disk. Also returns the last epoch that the copy includes.
+
+    Under LOAD the log overflows if this thread is delayed for 0.6 s. The copy then starts again, as an engine's does.
+    """
     disks, shadow = domain.disks, ShadowDisk(path, SIZE)
     assert disks is not None
-    disks.write_log.start()
-    disks.watch()
-    disks.copy(0, range(disks.write_log.regions(0)))
-    while disks.write_log.copy_left:
-        shadow.take(disks.write_log, disks.write_log.close_epoch())
-    closed = disks.write_log.close_epoch()
-    shadow.take(disks.write_log, closed)
-    return disks, shadow, closed
+    deadline = time.monotonic() + PATIENCE
+    while True:
+        assert time.monotonic() < deadline, "the write log always overflows"
+        disks.write_log.start()
+        disks.watch()
+        disks.copy(0, range(disks.write_log.regions(0)))
+        with suppress(WriteLogOverflowError):
+            while disks.write_log.copy_left:
+                shadow.take(disks.write_log, disks.write_log.close_epoch())
+            closed = disks.write_log.close_epoch()
+            shadow.take(disks.write_log, closed)
+            return disks, shadow, closed
 
 
 def test_reboot_keeps_saved_values_and_sync_point(
@@ -124,7 +132,11 @@ def test_promoted_guest_reissues_writes_in_flight(primary: Side, secondary: Side
             image = capture(domain, resume=False)
             closed = disks.write_log.close_epoch()
             assert table.resume() == 0
-            shadow.take(disks.write_log, closed)
+            try:
+                shadow.take(disks.write_log, closed)
+            except WriteLogOverflowError:  # the previous replay has taken too long
+                disks, shadow, _ = copied(domain, shadow.path)
+                continue
             with replay([primary.log(info)], image.step) as memory:
                 in_flight = memory.in_flight()
                 assert memory.diff_disk(shadow.path) == []

@@ -293,7 +293,8 @@ def test_fence_running_host_destroys_guest(primary: Side) -> None:
     assert primary.hypervisor.domains() == []
 
 
-def test_probe_reports_later_engine_as_another(primary: Side) -> None:
+def test_probe_reports_later_engine_as_another(primary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", PATIENCE)
     info = primary.guest()
     with closing(primary.hypervisor.attach(info.domid)):
         fence = EmbeddedFence(info.host)  # as this engine's session would create it
@@ -310,7 +311,7 @@ def test_fence_stopped_host_kills_it(primary: Side) -> None:
     with closing(EmbeddedFence(info.host)) as fence:
         view = fence.probe(0.05)
         assert (view.alive, view.engine_attached) == (True, None)
-        result = fence.fence(1.0)
+        result = fence.fence(6.0)  # half of this is left for the exit
     assert result.fenced
     assert "killed" in result.detail
     assert primary.hypervisor.domains() == []

@@ -31,7 +31,10 @@ if TYPE_CHECKING:
     from tests.support.rigs.embedded_guests import Side
 
 
-def test_reboot_creates_new_domain_in_same_process(primary: Side, transports: list[UdpTransport]) -> None:
+def test_reboot_creates_new_domain_in_same_process(
+    primary: Side, transports: list[UdpTransport], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", PATIENCE)
     info = primary.guest(domid=4, name="web")
     other = primary.guest(domid=5)
     client = client_of(info, transports)
@@ -104,7 +107,7 @@ def test_kv_load_reports_no_violations_or_timeouts(primary: Side, transports: li
     loads = [KvLoad(transport, seed=seed) for seed, transport in enumerate(transports)]
     for load in loads:
         load.start()
-    wait_step(info, 500)
+    until(lambda: all(load.answered > 150 for load in loads), "the requests of each client")
     for load in loads:
         report = load.stop()
         assert report.violations == ()
@@ -198,7 +201,7 @@ def test_guest_command_runs_until_sigterm(
         assert process.stdout is not None
         assert "domid 3" in process.stdout.readline()
         info = primary.hypervisor.find(domid=3)
-        client_of(info, transports).set("k", "v")
+        client_of(info, transports, retry=PATIENCE).set("k", "v")
         domain = primary.hypervisor.attach(3)
         with closing(domain):
             process.send_signal(signal.SIGHUP)  # its terminal closes

@@ -13,7 +13,7 @@ from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from tests.support.rigs.embedded_guests import capture, client_of
-from tests.support.rigs.host_processes import wait_exit, wait_step
+from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.embedded.kv import UdpTransport
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 def test_replay_matches_kv_guest_memory(primary: Side, transports: list[UdpTransport]) -> None:
     info = primary.guest(pages=2048)
-    client = client_of(info, transports)
+    client = client_of(info, transports, retry=PATIENCE)
     rng = random.Random(11)
     for turn in range(150):
         verb = rng.choice(["set", "incr", "get", "ping", "nonsense"])
@@ -76,7 +76,7 @@ def test_input_is_logged_before_guest_receives_it(
     monkeypatch.setenv(failpoints.ENVIRONMENT, "host.input-logged@3=kill")
     info = primary.guest()
     monkeypatch.delenv(failpoints.ENVIRONMENT)
-    client = client_of(info, transports)
+    client = client_of(info, transports, retry=PATIENCE)
     for _ in range(2):
         client.incr("n")
     transports[0].send(b"c 3 incr n")

@@ -54,6 +54,14 @@ def plug_output(host: PrimaryHost, engine: subprocess.Popen[str], *, may_unplug:
     return path
 
 
+def wait_released(rig: Rig) -> None:
+    """Wait for three reports that the guest runs. While the engine exits, any number of others may precede them."""
+    until(
+        lambda: sum(message.guest is GuestCondition.RELEASED for message in received(rig, EngineLost)) >= 3,
+        "reports that the guest runs",
+    )
+
+
 @pytest.mark.parametrize("whom", ["engine", "its process group"])
 def test_engine_killed_resumes_guest_promptly(host: PrimaryHost, whom: str) -> None:
     engine = host.engine()
@@ -194,8 +202,8 @@ def test_final_message_answered_unplugs_output(rig: Rig, host: PrimaryHost) -> N
     until(lambda: len(received(rig, Invalidate)) >= 2, "messages from the supervisor")
     assert state_file.exists()
     with engine_state.DomainLock(host.run_dir, DOMID):  # another process has locked the domain
+        count = len(received(rig, Invalidate))  # first, because no message follows the answered one
         answer(rig, Invalidate, Invalidated(SESSION))
-        count = len(received(rig, Invalidate))
         until(lambda: len(received(rig, Invalidate)) > count, "an answer")
         assert state_file.exists()
     host.wait_gone(host.supervisors[0])
@@ -222,7 +230,7 @@ def test_engine_lost_is_repeated_until_new_engine_starts(rig: Rig, host: Primary
     answer(rig, EngineLost, EngineLostAck(SESSION))
     engine = host.engine(peer=rig)
     engine.kill()
-    until(lambda: len(received(rig, EngineLost)) >= 3, "messages from the supervisor")
+    wait_released(rig)
     message = received(rig, EngineLost)[-1]
     assert message == EngineLost(UUID, GuestCondition.RELEASED, message.detail)
     assert f"engine {engine.pid} died, destroyed ioreq server {SERVER}" in message.detail
@@ -324,7 +332,7 @@ def test_guest_being_saved_is_left_to_the_saver(rig: Rig, host: PrimaryHost) -> 
     engine = host.engine(peer=rig)
     host.domain.set("saver")
     engine.kill()
-    until(lambda: len(received(rig, EngineLost)) >= 3, "messages from the supervisor")
+    wait_released(rig)
     assert not host.domain.has(f"ioreq-{SERVER}")
     assert host.domain.has("suspended")
     assert host.domain.has("log")
@@ -348,9 +356,10 @@ def test_failed_cleanup_is_retried_and_reported(rig: Rig, host: PrimaryHost) -> 
     engine = host.engine(peer=rig)
     host.domain.set("fail-suspended")
     engine.kill()
-    until(lambda: len(received(rig, EngineLost)) > 1, "messages from the supervisor")
+    until(lambda: not host.domain.has("log"), "the other steps")
+    count = len(received(rig, EngineLost))
+    until(lambda: len(received(rig, EngineLost)) > count + 1, "messages from the supervisor")
     assert {message.guest for message in received(rig, EngineLost)} == {GuestCondition.STRANDED}
-    assert not host.domain.has("log")  # the other steps were done
     assert engine_state.load(host.run_dir, DOMID) is not None
     (host.domain.directory / "fail-suspended").unlink()
     until(host.recovered, "recovery")

@@ -109,6 +109,7 @@ def test_packet_is_released_with_its_epoch(dom0: Dom0, attach: Callable[..., Att
     domain = attach().domain
     datagrams.send("during the initial sync")
     until(lambda: datagrams.received(), "an unbuffered datagram")
+    until(lambda: domain.output.stats().buffered_packets == 0, "an empty buffer")  # a frame is removed after it is sent
     domain.output.plug()
     datagrams.send("in epoch 1")
     until(lambda: domain.output.stats().buffered_packets == 1, "a buffered datagram")

@@ -37,7 +37,8 @@ class Host:
 
 
 @pytest.fixture
-def host() -> Iterator[Host]:
+def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
+    monkeypatch.setattr("checkpointd.secondary.guest.monitor.CLOSE_TIMEOUT", LIMIT)  # close() must wait for the check
     host = Host()
     yield host
     host.responsive.set()

@@ -24,10 +24,10 @@ from tests.support import ROOT
 from tests.support.fakes import xl_guest
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import (
-    HASTY,
     INFO,
     NR_PFNS,
     PATIENCE,
+    SHORT_EXIT,
     UUID,
     Guest,
     Pages,
@@ -241,7 +241,7 @@ def test_resume_of_paused_failover_keeps_domain_paused(
 def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: Callable[..., XlRestorer]) -> None:
     xen.inject("no-finish")
     die(xen, "xl.sealed")
-    restorer = make(HASTY)
+    restorer = make(SHORT_EXIT)
     builder = restorer._incoming_files.builder(UUID)
     assert builder is not None
     with pytest.raises(HypervisorError, match="incomplete if its name ends in --incoming"):
@@ -254,7 +254,7 @@ def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: C
 def test_resume_without_domain_kills_earlier_xl(
     make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
 ) -> None:
-    restorer = make(HASTY)
+    restorer = make(SHORT_EXIT)
     restorer._incoming_files.write(UUID, identify(old_xl.pid))
     with pytest.raises(HypervisorError, match="guest is not running on either host"):
         restorer.resume(fenced(EPOCH))
@@ -293,5 +293,5 @@ def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, m
     failover_log = failover_log_in(xen.folder)
     failover_log.begin(fenced(guest.epoch))
     with pytest.raises(HypervisorError, match="did not finish the domain"):
-        make(HASTY).start(INFO, guest.replica, paused=False)
+        make(SHORT_EXIT).start(INFO, guest.replica, paused=False)
     assert stored(xen) == fenced(guest.epoch)

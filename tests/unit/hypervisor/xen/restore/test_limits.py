@@ -21,9 +21,9 @@ from tests.support import ROOT
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import (
-    HASTY,
     INFO,
     PATIENT,
+    SHORT_EXIT,
     STATIC,
     UUID,
     Clock,
@@ -52,17 +52,18 @@ def test_documented_promotion_limit_equals_computed_limit() -> None:
 def test_start_with_hung_toolstack_fails_within_limit(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:
-    restorer = make(HASTY)
+    restorer = make(SHORT_EXIT)
     warm_up(restorer, guest)
     xen.inject("no-finish")
     xen.inject("no-destroy")
     began = time.monotonic()
     with pytest.raises(HypervisorError):
         restorer.start(INFO, guest.replica, paused=False)
-    assert time.monotonic() - began < max_start_time(HASTY, INFO.ram_pages * 4096)
+    assert time.monotonic() - began < max_start_time(SHORT_EXIT, INFO.ram_pages * 4096)
     assert not runs(xen)
     for name in ("no-finish", "no-destroy"):
         (xen.folder / "faults" / name).unlink()
+    restorer._limits = PATIENT
     restorer.start(INFO, guest.replica, paused=False)
     assert_restored(xen, guest)
 
@@ -86,7 +87,7 @@ def test_catch_up_with_trickling_xl_times_out(xen: FakeDomains, guest: Guest, ma
 
 def test_abort_with_unkillable_xl_destroys_domain_and_raises(xen: FakeDomains) -> None:
     xen.put(UUID, domid=3, name="guest--incoming", pauses=2)
-    receiver = XlReceiver(xen, UUID, limits=HASTY)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
 
     class Undead:
         """A process that SIGKILL does not end."""

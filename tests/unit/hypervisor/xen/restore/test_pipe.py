@@ -14,6 +14,7 @@ import pytest
 
 from checkpointd.hypervisor.xen.restore.receiver import PIPE_SIZE, enlarge, write_atomically
 from checkpointd.util.errors import HypervisorError
+from tests.support.processes import until
 
 SIZE = PIPE_SIZE - 5  # bytes: all pages of the pipe, and the last one not full
 KILLS = 60
@@ -47,10 +48,10 @@ def left_by_a_killed_writer(write: Callable[[int, bytes], None], after: float) -
     while come < SIZE:
         come += len(os.read(source, SIZE))
     os.write(turn, b"2")
-    until = time.perf_counter() + after
+    deadline = time.perf_counter() + after
     poll = select.poll()
     poll.register(source, select.POLLIN)
-    while time.perf_counter() < until and not poll.poll(0):
+    while time.perf_counter() < deadline and not poll.poll(0):
         pass
     os.kill(writer, signal.SIGKILL)
     os.waitpid(writer, 0)
@@ -61,11 +62,15 @@ def left_by_a_killed_writer(write: Callable[[int, bytes], None], after: float) -
     return come
 
 
-@pytest.mark.parametrize("write", [write_atomically, in_pieces])
-def test_killed_writer_leaves_no_partial_write(write: Callable[[int, bytes], None]) -> None:
+def test_killed_writer_leaves_no_partial_write() -> None:
     dice = random.Random(5)
-    came = {left_by_a_killed_writer(write, dice.uniform(0, AFTER)) for _ in range(KILLS)}
-    assert (came <= {SIZE, 2 * SIZE}) == (write is write_atomically)
+    came = {left_by_a_killed_writer(write_atomically, dice.uniform(0, AFTER)) for _ in range(KILLS)}
+    assert came <= {SIZE, 2 * SIZE}
+
+
+def test_killed_non_atomic_writer_leaves_partial_write() -> None:
+    """On a busy machine, most kills come before or after the write."""
+    until(lambda: SIZE < left_by_a_killed_writer(in_pieces, AFTER) < 2 * SIZE, "a kill during the write")
 
 
 def test_oversized_write_writes_nothing() -> None:

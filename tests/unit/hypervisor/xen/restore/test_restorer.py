@@ -21,9 +21,13 @@ from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import identify
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import (
-    HASTY,
     INFO,
     PATIENCE,
+    PATIENT,
+    SHORT_BANNER,
+    SHORT_DOMAIN,
+    SHORT_EXIT,
+    SHORT_STALL,
     STATIC,
     UUID,
     Clock,
@@ -286,7 +290,7 @@ def test_feed_start_failure_does_not_fail_commit(
 def test_start_with_lost_xl_rebuilds_from_image(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], fault: str, epoch: int
 ) -> None:
-    restorer = make(HASTY)
+    restorer = make(SHORT_STALL)
     xen.inject(fault, str(epoch))
     guest.run()
     restorer.committed(guest.replica)
@@ -304,6 +308,7 @@ def test_start_with_lost_xl_rebuilds_from_image(
         until(lambda: met(2), "not applied")
     first = (xen.get(UUID) or {}).get("xl")
     (xen.folder / "faults" / fault).unlink()
+    restorer._limits = PATIENT  # for the next xl
     restorer.start(INFO, guest.replica, paused=False)
     domain = xen.the(UUID)
     assert domain["xl"] != first
@@ -312,13 +317,14 @@ def test_start_with_lost_xl_rebuilds_from_image(
 
 
 def test_xl_that_does_not_finish_is_replaced(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
-    restorer = make(HASTY)
+    restorer = make(SHORT_EXIT)
     xen.inject("no-finish")
     warm_up(restorer, guest)
     with pytest.raises(HypervisorError, match=r"did not finish the domain within 2 s"):
         restorer.start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is None
     (xen.folder / "faults" / "no-finish").unlink()
+    restorer._limits = PATIENT
     restorer.start(INFO, guest.replica, paused=False)
     assert_restored(xen, guest)
 
@@ -336,8 +342,9 @@ def test_xl_startup_failure_is_reported(
 ) -> None:
     xen.inject(fault, text)
     guest.run()
+    limits = {"mute": SHORT_BANNER, "no-domain": SHORT_DOMAIN}.get(fault, PATIENT)
     with pytest.raises(HypervisorError, match=message):
-        make(replace(HASTY, banner=0.5) if fault == "mute" else HASTY).start(INFO, guest.replica, paused=False)
+        make(limits).start(INFO, guest.replica, paused=False)
     assert xen.get(UUID) is None
 
 
