@@ -166,7 +166,7 @@ def main(directory: Path, area: int) -> None:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})  # before any thread starts
     malloc.retain_freed_memory()  # as the daemon does
     keys, timeout_ns = KeyStore(directory / "keys"), round(TIMEOUT * 1e9)
-    secondary = SecondaryRig(directory, new_context(), keys, disk_journal=area, peer_timeout=timeout_ns)
+    secondary = SecondaryRig(directory, new_context(), keys, lambda _: True, disk_journal=area, peer_timeout=timeout_ns)
     os.write(1, b"%d %d\n" % secondary.ports)
     for _ in sys.stdin:
         os.write(1, b"%f\n" % time.process_time())

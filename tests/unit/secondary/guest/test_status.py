@@ -97,10 +97,14 @@ def test_ended_guest_reason_replaces_promotion() -> None:
     assert getattr(reporter.status(None, None, 0).reason, "code", None) == "promoted-guest-gone"
 
 
-def test_status_state_not_yet_announced_has_no_stale_duration() -> None:
+def test_status_shows_a_state_and_its_start_once_the_change_is_reported() -> None:
     secondary = in_standby()
     reporter = GuestReporter(UUID, secondary, "shop")
     reporter.since = 1.0
     assert reporter.status(None, None, 0).since == 1.0
     secondary._enter(SecondaryState.FENCING, Problem("peer-timeout", "no heartbeat"))
-    assert reporter.status(None, None, 0).since > 1.0
+    before = reporter.status(None, None, 0)
+    reporter.report_change(SecondaryState.STANDBY, None)
+    after = reporter.status(None, None, 0)
+    assert (before.state, before.since) == ("standby", 1.0)
+    assert (after.state, after.since > 1.0) == ("fencing", True)
