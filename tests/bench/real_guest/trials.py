@@ -61,7 +61,7 @@ CRASH_POLL = 1.0  # s; a trial takes a hundred times as long
 
 
 class GuestCrashedError(LabError):
-    """The guest has crashed. QEMU causes this in about every second run (docs/design/lab.md#faults-of-the-emulator)."""
+    """The guest has crashed. QEMU occasionally causes this (docs/design/lab.md#faults-of-the-emulator)."""
 
 
 @contextmanager
