@@ -12,7 +12,7 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.host import bind
+from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, bind
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
@@ -115,7 +115,8 @@ def test_isolated_guest_frees_its_address_and_cannot_be_unpaused_while_that_is_t
     domain, _ = backend.attach(info)
     domain.isolate()
     domain.close()
-    with bind(str(info.config["address"])), pytest.raises(HypervisorError, match="Cannot bind"):
+    # With the timeout of a promotion: the address is free once the guest's thread has left its poll of the old socket.
+    with bind(str(info.config["address"]), BIND_TIMEOUT), pytest.raises(HypervisorError, match="Cannot bind"):
         toolstack.unpause(info)
     view = toolstack.query(info)
     assert view.paused
