@@ -20,10 +20,9 @@ from checkpointd.net import state, tc
 from checkpointd.net.buffer import NetworkOutput
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import until
-from tests.support.rigs.network import CLIENT, CLIENT6, CLIENT_MAC, GUEST_MAC, Network, frame, next_text
+from tests.support.rigs.network import CLIENT, CLIENT6, CLIENT_MAC, GUEST_MAC, SO_RCVBUFFORCE, Network, frame, next_text
 
 LIMIT = 1 << 20  # bytes
-SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
 
 
 @pytest.fixture

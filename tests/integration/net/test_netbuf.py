@@ -16,11 +16,10 @@ from checkpointd.native.netbuf import NetBuffer
 from checkpointd.net import tc
 from checkpointd.net.base import OutputStats
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.network import CLIENT, CLIENT_MAC, GUEST_MAC, Network, network
+from tests.support.rigs.network import CLIENT, CLIENT_MAC, GUEST_MAC, SO_RCVBUFFORCE, Network, network
 
 KIND = b"\x88\xb5"  # an ethertype for experiments (IEEE 802), which no other program uses
 LIMIT = 1 << 20  # bytes
-SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
 
 
 class Guest:

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 CLONE_NEWNET = 0x40000000  # <linux/sched.h>
 THIS_NAMESPACE = "/proc/thread-self/ns/net"
 ETH_P_ALL = 3  # <linux/if_ether.h>
+SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
 
 GUEST_MAC, CLIENT_MAC = "00:16:3e:00:00:01", "00:16:3e:00:00:02"
 GUEST, CLIENT = "10.0.0.1", "10.0.0.2"
