@@ -37,12 +37,13 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 WINDOW = 3.0  # s of virtual time that each load is measured; 30 epochs, and a minute of the wall clock
+COLO_WINDOW = 4 * WINDOW  # COLO's checkpoints are seconds apart, and divergences cause them at random times
 # Options of `checkpointd primary`, by method.
 OPTIONS = {
     "100 ms": ("--interval", "100ms"),
     "200 ms": ("--interval", "200ms"),
     "on demand": ("--interval", "100ms", "--on-demand"),
-    # A rollback must take less than --interval. With a longer --max-interval, a window could miss its checkpoint.
+    # A rollback must take less than --interval. A window contains a whole number of --max-interval.
     "COLO": ("--interval", "1s", "--mode", "colo", "--max-interval", f"{WINDOW:g}s"),
 }
 METHODS = (UNPROTECTED, SUSPEND_ONLY, *OPTIONS, XL_REMUS)  # xl remus is last, because it cannot be stopped cleanly
@@ -176,9 +177,9 @@ class Bench:
             yield
             primary.end()
 
-    def measure(self, method: str, load: str, seconds: float = WINDOW) -> Trial:
-        """Run a load, and measure it for `seconds` of virtual time."""
-        console = self.guest.console
+    def measure(self, method: str, load: str, seconds: float | None = None) -> Trial:
+        """Run a load, and measure it for `seconds` of virtual time. The default is the method's window."""
+        console, seconds = self.guest.console, seconds or (COLO_WINDOW if method == "COLO" else WINDOW)
         self._sql("VACUUM pgbench_branches, pgbench_tellers")  # as pgbench does before a run
         with self._clients_outside(load):
             console.clear()
