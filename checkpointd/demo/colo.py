@@ -39,6 +39,12 @@ class _Guest:
     def transport(self) -> UdpTransport:
         return self._stack.enter_context(closing(UdpTransport(str(self.info.config["address"]))))
 
+    def load(self, **options: Any) -> KvLoad:
+        """Return a client that is not yet started. `options` are those of KvLoad."""
+        load = KvLoad(self.transport(), **options)
+        self._stack.callback(load.cancel)
+        return load
+
     def status(self) -> dict[str, Any]:
         """Return the guest's status on its primary."""
         return self._own(list(self._rig.statuses("primary")))
@@ -88,7 +94,7 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
 
         output("\n--- A divergence: a client requests a random number, and each VM draws a different one.")
         divergences = _diverge(colo, output)
-        loads = [KvLoad(colo.transport(), seed=seed + n, pause=PAUSE, disk=True) for n in range(CLIENTS)]
+        loads = [colo.load(seed=seed + n, pause=PAUSE, disk=True) for n in range(CLIENTS)]
         for load in loads:
             load.start()
         output(f"\n--- {CLIENTS} clients (--seed {seed}) write to the guest in COLO mode.")
@@ -130,7 +136,7 @@ def _compare(
     guests: tuple[_Guest, ...], seed: int, output: Callable[[str], None]
 ) -> tuple[dict[str, float], dict[str, int]]:
     """Print a row of statistics each second. Return the requests per second and the checkpoints, by mode."""
-    loads = [KvLoad(guest.transport(), seed=seed, keys=2) for guest in guests]
+    loads = [guest.load(seed=seed, keys=2) for guest in guests]
 
     def sample() -> tuple[float, list[tuple[int, int]]]:
         epochs = [guest.status()["epoch"] for guest in guests]
@@ -202,6 +208,8 @@ def _kill_host(guest: _Guest) -> dict[str, Any]:
     replica: dict[str, Any] = {}
 
     def frozen_after_vouch() -> bool:
+        if guest.replica()["copy_to_promote"] != "secondary-vm":  # a freeze delays output, which causes a checkpoint
+            return False
         guest.primary.process.send_signal(signal.SIGSTOP)  # otherwise a checkpoint could follow the check
         time.sleep(POLL)
         replica.update(guest.replica())

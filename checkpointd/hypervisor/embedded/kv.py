@@ -262,7 +262,7 @@ class KvLoad(threading.Thread):
     ) -> None:
         """`pause`: seconds between an answer and the next request. `disk`: the guest has one, so keys are saved, too.
         `diverging`: the share of requests that cause a divergence in COLO mode. The caller closes the transport after
-        stop().
+        stop() or cancel().
         """
         super().__init__(name=f"kv-load-{seed}", daemon=True)
         self._random = random.Random(seed)  # noqa: S311 - a load, no secret
@@ -286,6 +286,13 @@ class KvLoad(threading.Thread):
         return self._checker.answered
 
     def run(self) -> None:
+        try:
+            self._send_requests()
+        except OSError:
+            if not self._stopping.is_set():  # see cancel()
+                raise
+
+    def _send_requests(self) -> None:
         turn = 0
         while not self._stopping.is_set():
             turn += 1
@@ -313,6 +320,10 @@ class KvLoad(threading.Thread):
         """Return the longest wait for an answer in seconds, and start that measurement again."""
         longest, self._longest = self._longest, 0.0
         return longest
+
+    def cancel(self) -> None:
+        """Stop the load without waiting for the guest. The transport may be closed during the last request."""
+        self._stopping.set()
 
     def stop(self) -> LoadReport:
         """Stop the load, read every key once more, and return the report."""
