@@ -25,14 +25,17 @@ def block_epoch_loop(engine: Engine) -> tuple[threading.Event, threading.Event]:
     first when it blocks, and the second unblocks it.
     """
     blocked, unblock = threading.Event(), threading.Event()
-    service, observe = engine.service, engine.service._observe
+    service, observe, next_arena = engine.service, engine.service._observe, engine.machine._next_arena
 
     def held() -> None:
         observe()
         if service._events.empty() and service._stats.committed == engine.epoch - 1:
+            engine.machine._next_arena = next_arena  # type: ignore[method-assign]
             blocked.set()
             assert unblock.wait(LIMIT)
 
+    # On a slow machine, the next epoch would always start before the previous one is committed.
+    engine.machine._next_arena = lambda: None  # type: ignore[method-assign]
     engine.service._observe = held  # type: ignore[method-assign]  # the tap
     return blocked, unblock
 

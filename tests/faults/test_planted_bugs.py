@@ -158,9 +158,14 @@ def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monke
 def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bool) -> None:
     """Two epochs are staged into the same memory, bypassing the native check. The staged digest detects it."""
     guest, secondary, engine = pair.protected("dirty:16@200", compression="off")  # send the arena's bytes unchanged
-    taker = engine.service._memory
+    taker, take = engine.service._memory, engine._take
+
+    def take_after_a_step(*arguments: Any, **options: Any) -> Any:
+        guest.wait_step()  # an epoch without pages would overwrite none
+        return take(*arguments, **options)
+
     with engine.at_rest():
-        guest.wait_step()  # so that the epoch has pages
+        engine._take = take_after_a_step
         held = engine.epoch
         engine.gate.hold(lambda header: header.kind is Kind.PAGES and header.epoch == held)
         if planted:

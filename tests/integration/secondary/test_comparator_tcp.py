@@ -62,6 +62,7 @@ class Stack(Host):
         self.ip(f"link set eth0 address {mac} addrgenmode none")
         self.ip("link set eth0 multicast off up")
         self.ip(f"address add {self.address[0]} dev eth0" + " nodad" * ipv6)
+        self.wait_for(f"-{6 if ipv6 else 4} route show table local", f"local {self.address[0]} ")
         self.ip(f"route add {self.peer[0]} dev eth0 {route}")
         if resolved:
             self.ip(f"neighbour add {self.peer[0]} lladdr {peer_mac} dev eth0")

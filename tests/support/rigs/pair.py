@@ -188,9 +188,10 @@ class Gate(BulkLink):
             if time.monotonic() >= deadline:
                 return False
             time.sleep(POLL)
-        if header.kind is Kind.WRITES:
+        sent = super().send(header, payload, timeout_s=max(0.0, deadline - time.monotonic()))
+        if sent and header.kind is Kind.WRITES:  # the sender retries a frame after each timeout
             self.disk_bytes += header.length
-        return super().send(header, payload, timeout_s=max(0.0, deadline - time.monotonic()))
+        return sent
 
 
 class Acks:
