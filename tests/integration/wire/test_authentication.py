@@ -18,19 +18,10 @@ from checkpointd.wire.messages import encode
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_context
 from checkpointd.wire.zap import Authenticator
 from tests.support.processes import until
-from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, descriptors, resident_bytes, wire_rig
+from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, descriptors, resident_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from pathlib import Path
-
-
-@pytest.fixture
-def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
-    # The tests count connections by their HELLOs, so a late reply must not cause a repetition.
-    monkeypatch.setattr("checkpointd.wire.session.HELLO_RETRY_NS", 10**12)
-    with wire_rig(tmp_path) as rig:
-        yield rig
 
 
 class Watch:

@@ -14,19 +14,12 @@ from checkpointd.wire.frames import HEADER_BYTES, FrameError, Header, Kind
 from checkpointd.wire.server import _BULK_BATCH, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
 from tests.support.processes import until
-from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages, wire_rig
+from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+    pass
 
 FULL = 1 + CREDIT // (MIB + HEADER_BYTES)  # frames; the first one is confirmed before the secondary stalls
-
-
-@pytest.fixture
-def rig(tmp_path: Path) -> Iterator[Rig]:
-    with wire_rig(tmp_path) as rig:
-        yield rig
 
 
 def end(sequence: int, epoch: int = 1) -> Header:

@@ -12,19 +12,12 @@ from checkpointd.wire.frames import Vouch
 from checkpointd.wire.mirror_client import BACKLOG, BATCH, WINDOW, WINDOW_TIMEOUT_NS, MirrorLink
 from checkpointd.wire.sockets import BULK, dealer
 from tests.support.processes import until
-from tests.support.rigs.wire import LIMIT_S, SESSION, TERM, Rig, wire_rig
+from tests.support.rigs.wire import LIMIT_S, SESSION, TERM, Rig
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from pathlib import Path
+    from collections.abc import Iterable
 
     from checkpointd.wire.sockets import Endpoint
-
-
-@pytest.fixture
-def rig(tmp_path: Path) -> Iterator[Rig]:
-    with wire_rig(tmp_path) as rig:
-        yield rig
 
 
 def connect(rig: Rig, endpoint: Endpoint | None = None) -> MirrorLink:

@@ -18,31 +18,10 @@ from checkpointd.wire.server import ReplicationServer, SendResult
 from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.processes import until
-from tests.support.rigs.wire import (
-    HELLO,
-    INFO,
-    LIMIT_S,
-    MIB,
-    SESSION,
-    TERM,
-    Rig,
-    Secondary,
-    descriptors,
-    pages,
-    wire_rig,
-)
+from tests.support.rigs.wire import HELLO, INFO, LIMIT_S, MIB, SESSION, TERM, Rig, Secondary, descriptors, pages
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from pathlib import Path
-
-
-@pytest.fixture
-def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
-    # The tests count connections by their HELLOs, so a late reply must not cause a repetition.
-    monkeypatch.setattr("checkpointd.wire.session.HELLO_RETRY_NS", 10**12)
-    with wire_rig(tmp_path) as rig:
-        yield rig
 
 
 def test_session_opens_and_heartbeats_are_acknowledged(rig: Rig) -> None:
