@@ -327,7 +327,7 @@ class KvLoad(threading.Thread):
 
     def stop(self) -> LoadReport:
         """Stop the load, read every key once more, and return the report."""
-        self._stopping.set()
+        self.cancel()
         self.join()
         return self._read_all()
 

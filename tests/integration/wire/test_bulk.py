@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -15,9 +14,6 @@ from checkpointd.wire.server import _BULK_BATCH, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages
-
-if TYPE_CHECKING:
-    pass
 
 FULL = 1 + CREDIT // (MIB + HEADER_BYTES)  # frames; the first one is confirmed before the secondary stalls
 
