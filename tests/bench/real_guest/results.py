@@ -9,10 +9,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-UNPROTECTED, SUSPEND_ONLY, XL_REMUS = "unprotected", "suspend only", "xl remus"
+UNPROTECTED, SUSPEND_ONLY, COLO, XL_REMUS = "unprotected", "suspend only", "COLO", "xl remus"
 LOADS = IDLE, INSIDE, OUTSIDE = "idle", "pgbench inside", "clients outside"
 CLIENTS = 4  # of pgbench; each sends its next transaction as soon as it has a reply
 MIN_EPOCHS = 5  # in a trial, for results per epoch; with fewer they depend on where the window begins
+MIN_SHARE = 0.005  # of the processor, for a comparison of two runs; the table shows less as 0%
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +53,8 @@ class Trial:
 
     @property
     def dom0_per_epoch(self) -> float | None:
-        return self.per_epoch(self.dom0_share * self.seconds)
+        """None in COLO mode, where dom0 works mostly between the checkpoints, and their number is random."""
+        return None if self.method == COLO else self.per_epoch(self.dom0_share * self.seconds)
 
 
 def _ms(seconds: float | None) -> str:
@@ -89,10 +91,12 @@ def differences(earlier: Sequence[Trial], later: Sequence[Trial]) -> str:
     before = {(trial.method, trial.load): trial for trial in earlier}
     pairs = [(before[key], trial) for trial in later if (key := (trial.method, trial.load)) in before]
     lines = []
-    for name in ("rate", "stall", "reported_pause", "dom0_per_epoch"):
+    for name in ("rate", "stall", "reported_pause", "dom0_per_epoch", "dom0_share", "guest_share"):
         values = [(getattr(old, name), getattr(new, name), new) for old, new in pairs]
         found = [
-            (abs(new - old) / max(old, new), trial.method, trial.load) for old, new, trial in values if old and new
+            (abs(new - old) / max(old, new), trial.method, trial.load)
+            for old, new, trial in values
+            if old and new and not (name.endswith("_share") and max(old, new) < MIN_SHARE)
         ]
         if found:
             share, method, load = max(found)

@@ -18,7 +18,17 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from checkpointd.bench.xl_remus import BANNER
 from tests.bench.real_guest import meter
-from tests.bench.real_guest.results import CLIENTS, IDLE, INSIDE, OUTSIDE, SUSPEND_ONLY, UNPROTECTED, XL_REMUS, Trial
+from tests.bench.real_guest.results import (
+    CLIENTS,
+    COLO,
+    IDLE,
+    INSIDE,
+    OUTSIDE,
+    SUSPEND_ONLY,
+    UNPROTECTED,
+    XL_REMUS,
+    Trial,
+)
 from tests.support.lab import bare_suspend, daemons, database, machine, provision, requirements
 from tests.support.lab.database import DATABASE, DRIVE, UUID
 from tests.support.lab.guests import ADDRESS
@@ -37,14 +47,17 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 WINDOW = 3.0  # s of virtual time that each load is measured; 30 epochs, and a minute of the wall clock
-COLO_WINDOW = 4 * WINDOW  # COLO's checkpoints are seconds apart, and divergences cause them at random times
+LONGER_WINDOWS = {
+    "200 ms": 2 * WINDOW,  # also 30 epochs; with fewer, one expensive epoch changes the mean by more than 15 %
+    COLO: 4 * WINDOW,  # checkpoints are seconds apart, and divergences cause them at random times
+}
 # Options of `checkpointd primary`, by method.
 OPTIONS = {
     "100 ms": ("--interval", "100ms"),
     "200 ms": ("--interval", "200ms"),
     "on demand": ("--interval", "100ms", "--on-demand"),
     # A rollback must take less than --interval. A window contains a whole number of --max-interval.
-    "COLO": ("--interval", "1s", "--mode", "colo", "--max-interval", f"{WINDOW:g}s"),
+    COLO: ("--interval", "1s", "--mode", "colo", "--max-interval", f"{WINDOW:g}s"),
 }
 METHODS = (UNPROTECTED, SUSPEND_ONLY, *OPTIONS, XL_REMUS)  # xl remus is last, because it cannot be stopped cleanly
 # s before the first window. Around its 16th epoch, a primary sends one uncompressed, to measure the link.
@@ -172,14 +185,14 @@ class Bench:
             common = ("--metrics", f"127.0.0.1:{METRICS_PORT}")
             primary = self.rig.primary(self.guest, *common, *OPTIONS[method], name=method.replace(" ", "-"))
             with primary.follow() as log:
-                log.wait_for("The mode in effect is colo" if method == "COLO" else "-> protected", PROTECT_LIMIT)
+                log.wait_for("The mode in effect is colo" if method == COLO else "-> protected", PROTECT_LIMIT)
             self.rig.a.ssh(f"sleep {SETTLE.get(method, 0)}")
             yield
             primary.end()
 
     def measure(self, method: str, load: str, seconds: float | None = None) -> Trial:
         """Run a load, and measure it for `seconds` of virtual time. The default is the method's window."""
-        console, seconds = self.guest.console, seconds or (COLO_WINDOW if method == "COLO" else WINDOW)
+        console, seconds = self.guest.console, seconds or LONGER_WINDOWS.get(method, WINDOW)
         self._sql("VACUUM pgbench_branches, pgbench_tellers")  # as pgbench does before a run
         with self._clients_outside(load):
             console.clear()

@@ -12,7 +12,7 @@ import pytest
 
 from tests.bench.real_guest import trials
 from tests.bench.real_guest.__main__ import CRASHES_MAX, measure
-from tests.bench.real_guest.results import INSIDE, LOADS, UNPROTECTED, Trial, differences, table
+from tests.bench.real_guest.results import COLO, INSIDE, LOADS, UNPROTECTED, Trial, differences, table
 
 FREE = Trial(UNPROTECTED, INSIDE, 5.0, 4000, 0, 0.0, 0.0, dom0_share=0.1, guest_share=0.9)
 PROTECTED = Trial("100 ms", INSIDE, 5.0, 1000, 50, 1.5, 0.015, dom0_share=0.4, guest_share=0.6)
@@ -28,6 +28,13 @@ def test_table_relates_each_method_to_the_unprotected_guest() -> None:
 def test_differences_name_the_trial_that_differs_most() -> None:
     later = [replace(FREE, transactions=3960), replace(PROTECTED, transactions=900)]
     assert "rate: differs by at most 10.0% (100 ms, pgbench inside)" in differences([FREE, PROTECTED], later)
+
+
+def test_cpu_time_in_colo_mode_is_compared_as_a_share_of_the_processor() -> None:
+    earlier = replace(PROTECTED, method=COLO, suspends=7)
+    found = differences([earlier], [replace(earlier, suspends=6, dom0_share=0.5)])
+    assert "dom0_share: differs by at most 20.0% (COLO, pgbench inside)" in found
+    assert "dom0_per_epoch" not in found
 
 
 def fake_hosts(monkeypatch: pytest.MonkeyPatch, crashes: Callable[[int], bool]) -> Mock:
