@@ -21,12 +21,12 @@ HEARTBEAT = "20ms"
 # Five heartbeats: on a busy machine two may be late, and that must not cause a failover.
 PEER_TIMEOUT = {Size.SMALL: "5s", Size.FULL: "100ms"}  # SMALL only shows that the scenario runs
 MEDIAN, MOST = Goal(250), Goal(500)  # ms
-RETRY = 0.005  # s until a request is repeated, and so how exactly the first answer is timed
+RETRY = 0.005  # s until a request is repeated, and so how exactly the first response is timed
 
 
 def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     taken = sorted(once(PEER_TIMEOUT[size]) for _ in range(RUNS[size]))
-    what = f"until the first answer, {len(taken)} times"
+    what = f"until the first response, {len(taken)} times"
     yield Measurement(what, "ms", Spread.of(taken), goal=MEDIAN)
     yield Measurement(f"{what}, 99th percentile", "ms", Spread.of([percentile(taken, 99)]), goal=MOST)
 
