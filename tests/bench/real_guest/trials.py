@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 HERE = Path(__file__).parent
 WINDOW = 3.0  # s of virtual time that each load is measured; 30 epochs, and a minute of the wall clock
 LONGER_WINDOWS = {
-    "200 ms": 2 * WINDOW,  # also 30 epochs; with fewer, one expensive epoch changes the mean by more than 15 %
+    "200 ms": 2 * WINDOW,  # also 30 epochs; with 15, the CPU time per epoch differed by 18 % between two runs
     COLO: 4 * WINDOW,  # checkpoints are seconds apart, and divergences cause them at random times
 }
 # Options of `checkpointd primary`, by method.
