@@ -1,7 +1,7 @@
 """The start gate: no domain of a guest runs on this host unless arbiter.may_start() allows it.
 
 Xen's hotplug scripts call admit() for each disk and network interface of a new domain, while libxl still keeps it
-paused. That covers `xl create`, `xl restore`, xendomains, libvirt and reboots. An embedded guest's host calls it too.
+paused. That covers `xl create`, `xl restore`, xendomains and reboots. An embedded guest's host calls it too.
 This module collects the facts for the decision, which includes a query to the guest's secondary, and stores the result.
 A guest of a cluster also needs a permit (permits.py).
 """
