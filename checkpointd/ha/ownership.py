@@ -215,6 +215,12 @@ class Ownership:
             record, secondary=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, VolumeContent.GUEST)
         )
 
+    def with_unrelated_history(self) -> Ownership:
+        """Return the owner's record once its volumes are not known to contain the record's generations. No other copy
+        is an ancestor of the result, so none is overwritten until an operator discards it.
+        """
+        return self._next_generation(inherit=False)
+
     def superseded(self) -> Ownership:
         """Return the record of a guest that has failed over to the peer."""
         return replace(self, owner=Side.PEER, secondary=Side.PEER, promoted=False, domain="", handed_over=0)
