@@ -476,8 +476,8 @@ class GuestDriver:
 
     def _execute(self, step: ev.Instruction) -> None:
         match step:
-            case ev.BeginSession(session):
-                self._start_session(session)
+            case ev.BeginSession():
+                self._start_session(step)
             case ev.SendHelloAck():
                 self._send_hello_ack(step)
             case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
@@ -558,8 +558,9 @@ class GuestDriver:
             case _:
                 assert_never(step)
 
-    def _start_session(self, session: int) -> None:
-        peer, hello = self._connections.start_session(session)
+    def _start_session(self, step: ev.BeginSession) -> None:
+        session = step.session
+        peer, hello = self._connections.start_session(step)
         self._reporter.name, self._reporter.address = hello.info.name, peer.address
         self._reporter.in_colo_mode = False
         if self._digests:

@@ -25,7 +25,11 @@ MAX_PENDING_HELLOS = 8
 
 
 class Connections:
-    """Routes replies to a guest's engines. Runs on the server thread."""
+    """Routes replies to a guest's engines. Runs on the server thread.
+
+    The state machine may answer a HELLO much later, or more than once. So no instruction depends on the table of
+    unanswered HELLOs, which only selects the connection: BeginSession carries its HELLO, and that is then kept.
+    """
 
     def __init__(self, machine: SecondaryMachine, link: ServerLink) -> None:
         self.peer: Peer | None = None  # the session's control connection
@@ -76,6 +80,7 @@ class Connections:
             split_brain=split_brain,
             stored_term=record.term,
             has_disks=bool(info.disks),
+            request=(peer, hello),
         )
 
     @property
@@ -85,17 +90,17 @@ class Connections:
             return None
         return Lineage(self.hello.generations, identity_of(self.hello.info))
 
-    def start_session(self, session: int) -> tuple[Peer, messages.Hello]:
+    def start_session(self, step: ev.BeginSession) -> tuple[Peer, messages.Hello]:
         """Make this session the current one. Return its connection and its HELLO."""
-        self.peer, self.hello = self._pending[session]
+        assert step.request is not None, "on_hello() has created the event"
+        self.peer, self.hello = step.request
         return self.peer, self.hello
 
     def accept(self, session: int) -> messages.Hello:
-        """Return the HELLO that is being acknowledged, and switch to its connection: a resumed session has a new
-        one.
-        """
-        self.peer, hello = self._pending.pop(session)
-        return hello
+        """Return the current session's HELLO, and switch to the connection on which it was last repeated."""
+        assert self.hello is not None, "only the current session is acknowledged"
+        self.peer, _ = self._pending.pop(session, (self.peer, None))
+        return self.hello
 
     def refuse(self, session: int, code: str, text: str) -> None:
         """Send REFUSED in reply to this session's HELLO, or to the current engine if no HELLO is pending."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import Ownership, Side
     from checkpointd.hypervisor.base import EndReason
     from checkpointd.util.problem import Problem
+    from checkpointd.wire.messages import Hello
+    from checkpointd.wire.server import Peer
 
 # ---------------------------------------------------------------- events
 
@@ -47,6 +49,8 @@ class HelloReceived(SecondaryEvent):
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
     has_disks: bool = False  # the reply has to wait for SessionOpened
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
+    # The connection and the message, which the machine only passes on to BeginSession. It has the session's key.
+    request: tuple[Peer, Hello] | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,6 +343,7 @@ class BeginSession:
     """Start this session. Discard the previous one's partial epoch, but still commit its acked epochs."""
 
     session: int
+    request: tuple[Peer, Hello] | None = field(default=None, compare=False, repr=False)  # of its HelloReceived
 
 
 @dataclass(frozen=True, slots=True)

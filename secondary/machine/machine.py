@@ -291,7 +291,7 @@ class SecondaryMachine(MachineState):
             self._require_resync(problems.UNKNOWN_SESSION)
         if self.state is not SecondaryState.STANDBY:
             self._enter(SecondaryState.SYNCING, problems.FULL_SYNC)
-        self._emit(ev.BeginSession(hello.session))
+        self._emit(ev.BeginSession(hello.session, hello.request))
         session.delayed_replies = {} if hello.has_disks else None
         self._reply(ev.SendHelloAck(hello.session, session.acked, session.replica_epoch))
 
@@ -780,6 +780,7 @@ class SecondaryMachine(MachineState):
         """Start the guest here, because the old one is proven to be stopped."""
         self.failover.enter(FailoverStep.FENCED)
         self.failover.relinquish_tried = False
+        self.session.delayed_replies = None  # they are outdated; the engine repeats its HELLO, and is refused
         self._suspend_epochs()
         self._enter(SecondaryState.PROMOTING, reason)
         self._keep_only_deferred_hello()
