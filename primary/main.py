@@ -315,7 +315,8 @@ def _protect(
                 f"cleanly, or make sure that {before.peer.host} is powered off and run "
                 f"`checkpointd standalone {info.name} --force`. Then retry."
             )
-        volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
+        opened = stack.enter_context(hypervisor.open_volumes(domain.info))
+        volumes = start_gate.probe_open(before, opened)
         record = before
         if not handed_over:  # otherwise the secondary may continue the record's generation, so it must not change
             record = update(
@@ -329,6 +330,7 @@ def _protect(
         service = PrimaryService(
             options,
             domain,
+            volumes=opened,
             term=record.term,
             first_epoch=epochs.first,
             replicated=replicated,

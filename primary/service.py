@@ -25,6 +25,7 @@ from checkpointd.primary.colo.driver import ColoDriver
 from checkpointd.primary.colo.problems import VM_LOST
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
+from checkpointd.primary.disk.monitor import VolumePathMonitor
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
@@ -41,9 +42,10 @@ from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, O
 from checkpointd.wire import messages
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from checkpointd.block.io_stall import Stall
+    from checkpointd.block.open_volume import OpenVolume
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.ha.fencing.base import Fence
@@ -84,6 +86,7 @@ class PrimaryService:
         options: PrimaryOptions,
         domain: Domain,
         *,
+        volumes: Mapping[str, OpenVolume],
         term: int,
         first_epoch: int,
         replicated: bool,
@@ -117,9 +120,11 @@ class PrimaryService:
         ] = queue.SimpleQueue()
         info, disks = domain.info, domain.disks
         self._comparer: RegionComparer | None = None
+        self._paths: VolumePathMonitor | None = None
         disk_capture = None
         if disks:
             thread = DiskThread(self._events.put)
+            self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, lambda request: self._control.send(request), thread)
             disk_capture = DiskCapture(
                 disks, options.checkpoint_buffers, self._comparer, thread.submit, options.resync_rate
@@ -324,6 +329,7 @@ class PrimaryService:
         )
         peer_stalled = self._peer.heartbeat_ack is not None and self._peer.heartbeat_ack.stalled
         storage = problems.storage(state, self._stall, peer_stalled=peer_stalled)
+        storage = problems.combined(storage, self._paths.problem if self._paths else None)
         if self._colo and self._colo.status().vm_lost_ns is not None:
             problem = problems.combined(VM_LOST.for_guest(self._domain.info.name), problem)
         return problems.combined(storage, problem) or self._fencer.problem
@@ -612,6 +618,8 @@ class PrimaryService:
                 self._colo.update_metrics()
 
     def _check_storage(self) -> None:
+        if self._paths:
+            self._paths.tick()
         disks = self._domain.disks
         before, self._stall = self._stall, disks.stall() if disks else None
         self._metrics.storage_stalled(self._stall.seconds if self._stall else 0)

@@ -9,7 +9,8 @@ import struct
 from pathlib import Path
 from typing import Final
 
-_LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_SET_CAPACITY = 0x4C82, 0x4C0A, 0x4C07
+_LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_SET_CAPACITY, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C07, 0x4C05
+_INFO: Final = struct.Struct("=Q Q 216x")  # struct loop_info64: lo_device, lo_inode
 # struct loop_config: fd, block_size, then struct loop_info64, whose flags are its 52nd byte, and 8 reserved words
 _CONFIG: Final = struct.Struct("=I I 52x I 176x 64x")
 _AUTOCLEAR: Final = 4  # LO_FLAGS_AUTOCLEAR: the last close detaches the device
@@ -33,13 +34,28 @@ def attach(file: int) -> int:
         os.close(control)
 
 
+def backing_inode(device: tuple[int, int]) -> tuple[int, int] | None:
+    """Return st_dev and st_ino of the file of the loop device with this number; None: it is no loop device. Raises
+    OSError.
+    """
+    directory = Path("/sys/dev/block/{}:{}".format(*device)).resolve()
+    if not (directory / "loop").exists():
+        return None
+    with open(f"/dev/{directory.name}", "rb", buffering=0) as loop:
+        file_system, inode = _INFO.unpack(fcntl.ioctl(loop, _LOOP_GET_STATUS64, bytes(_INFO.size)))
+    return file_system, inode
+
+
 def backing_file(device: tuple[int, int]) -> Path | None:
-    """Return the file of the loop device with this number; None: it is no loop device, or its file was deleted."""
+    """Return the current path of the file of the loop device with this number. None: it is no loop device, or its file
+    was deleted or is hidden by a mount. Raises OSError.
+    """
     try:
         name = Path("/sys/dev/block/{}:{}/loop/backing_file".format(*device)).read_text(encoding="utf-8")
-    except FileNotFoundError:
+        status = (file := Path(name.rstrip("\n"))).stat()
+    except (FileNotFoundError, NotADirectoryError):
         return None
-    return file if (file := Path(name.rstrip("\n"))).exists() else None
+    return file if (status.st_dev, status.st_ino) == backing_inode(device) else None
 
 
 def refresh_size(path: str) -> None:

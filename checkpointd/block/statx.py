@@ -34,9 +34,14 @@ def file_id(fd: int) -> str:
     result = statx(fd, _STATX_INO | _STATX_BTIME)
     (inode,) = _INODE.unpack_from(result)
     if not _MASK.unpack_from(result)[0] & _STATX_BTIME:
-        return f"inode {inode}"
+        return inode_id(inode)
     seconds, nanoseconds = _BIRTH.unpack_from(result)
-    return f"inode {inode} born {seconds}.{nanoseconds:09}"
+    return f"{inode_id(inode)} born {seconds}.{nanoseconds:09}"
+
+
+def inode_id(inode: int) -> str:
+    """Return the file_id() of a file whose birth time is not known."""
+    return f"inode {inode}"
 
 
 def direct_io_alignment(fd: int) -> int | None:

@@ -26,6 +26,7 @@ from checkpointd.util.problem import Problem
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from checkpointd.block.open_volume import OpenVolume
     from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.util.domain_info import DomainInfo
@@ -82,8 +83,9 @@ def admit(
         if exclusive and path.exists():
             require_unused(path)
     prepare()
-    # Only the identities are read again: `prepare` may have created a volume, and its changes are no modification.
-    start = replace(start, volumes=[replace(each, identity=_identity(Path(each.path))) for each in start.volumes])
+    # `prepare` may have created a volume. The others keep the identity that was checked, for require_recorded().
+    found = [replace(each, identity=each.identity or _identity(Path(each.path))) for each in start.volumes]
+    start = replace(start, volumes=found)
     for probe in start.volumes:
         _take_from_others(records, uuid, probe)
 
@@ -153,7 +155,7 @@ def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
 
 
 def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -> Ownership:
-    """Return the record for a domain that already runs here. `disks`: from probe_running().
+    """Return the record for a domain that already runs here. `disks`: from probe_open().
 
     The domain may be missing from the record: it was started by a failover or had no record yet, or the record was
     lost. If the gate would have refused it, it begins an unrelated history, which can overwrite no other copy.
@@ -224,8 +226,30 @@ def probe(disk: str, path: Path) -> VolumeProbe:
 
 
 def probe_running(disks: Mapping[str, Path]) -> list[VolumeProbe]:
-    """Identify volumes that are in use, without reading them."""
+    """Identify the volumes that these paths name now, without reading them. For a running guest use probe_open()."""
     return [VolumeProbe(disk, str(path), _identity(path)) for disk, path in disks.items()]
+
+
+def probe_open(record: Ownership, disks: Mapping[str, OpenVolume]) -> list[VolumeProbe]:
+    """Identify the volumes of a running guest (Hypervisor.open_volumes()), without reading them."""
+    found = []
+    for disk, volume in disks.items():
+        known = record.volume(str(volume.path))
+        identity = known.identity if known and volume.has_identity(known.identity) else volume.identity
+        found.append(VolumeProbe(disk, str(volume.path), identity))
+    return found
+
+
+def require_recorded(record: Ownership, volume: OpenVolume) -> None:
+    """Raise VolumeError if a volume that was opened for a new domain is not the one that admit() or a failover has
+    recorded. Call this before the first write.
+    """
+    known = record.volume(str(volume.path))
+    if known is not None and known.identity != volume.identity:
+        raise VolumeError(
+            f"{volume.path} was replaced while {record.display_name} was starting, so it may be stale. The guest is "
+            "not started. Put the right volume back, and retry."
+        )
 
 
 def probe_stopped(records: OwnershipStore, record: Ownership) -> list[VolumeProbe]:

@@ -23,9 +23,11 @@ from checkpointd.util.errors import HypervisorError
 if TYPE_CHECKING:
     import threading
     from collections.abc import Callable, Mapping, Sequence
+    from contextlib import AbstractContextManager
     from pathlib import Path
 
     from checkpointd.block.io_stall import Stall
+    from checkpointd.block.open_volume import OpenVolume
     from checkpointd.block.overlay import DiskOverlay
     from checkpointd.block.tracking.tracker import Tracker
     from checkpointd.daemon.status import WarmDomainStatus
@@ -261,6 +263,10 @@ class Hypervisor(Protocol):
 
     def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
         """Return the path that each of `info.disks` has on this host, whether or not a volume exists there."""
+        ...
+
+    def open_volumes(self, info: DomainInfo) -> AbstractContextManager[dict[str, OpenVolume]]:
+        """Provide the volume that a running guest has open for each of `info.disks`. Raises HypervisorError."""
         ...
 
     # ------------------------------------------------------------ local guests

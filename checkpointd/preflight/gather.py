@@ -36,7 +36,7 @@ from checkpointd.preflight.facts import DomainFacts, EngineFacts, Facts, Primary
 from checkpointd.primary import main
 from checkpointd.util import codec
 from checkpointd.util.domain_info import identity_of
-from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckRequest
@@ -122,7 +122,10 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
         if kind == "xen":
             facts = replace(facts, self_test_error=_self_test(options.run_dir))
         if isinstance(facts.domain, DomainFacts):
-            generations = _generations(hypervisor, options.state_dir, facts.domain.info)
+            try:
+                generations = _generations(hypervisor, options.state_dir, facts.domain.info)
+            except HypervisorError as error:
+                facts = replace(facts, domain=error)
     return facts, generations
 
 
@@ -164,9 +167,10 @@ def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> Engine
 
 
 def _generations(hypervisor: Hypervisor, state_dir: Path, info: DomainInfo) -> tuple[str, ...]:
-    """Return the generations that a primary of this domain would send. Raises StateError."""
-    volumes = start_gate.probe_running(hypervisor.volume_paths(info))
-    return start_gate.adopted(hypervisor.records(state_dir).load(info.uuid), info, volumes).generations
+    """Return the generations that a primary of this domain would send. Raises StateError and HypervisorError."""
+    record = hypervisor.records(state_dir).load(info.uuid)
+    with hypervisor.open_volumes(info) as volumes:
+        return start_gate.adopted(record, info, start_gate.probe_open(record, volumes)).generations
 
 
 def _embedded_domain(info: DomainInfo) -> DomainFacts:

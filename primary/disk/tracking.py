@@ -144,7 +144,7 @@ class ChangeTracking:
 
         def step(disk: int, tracker: Tracker) -> None:
             era = tracker.next_era()
-            eras[disk] = era, tracker.log.take_samples(offsets[disk])
+            eras[disk] = era, tracker.log.take_samples(tracker.volume, offsets[disk])
 
         self._for_each_disk(step)
         result.set_result(eras)

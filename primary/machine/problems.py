@@ -11,6 +11,8 @@ from checkpointd.primary.machine.states import INTERRUPTED, PrimaryState
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from checkpointd.block.io_stall import Stall
     from checkpointd.hypervisor.base import EndReason
 
@@ -433,6 +435,16 @@ def storage(state: PrimaryState, stall: Stall | None, *, peer_stalled: bool) -> 
             "Run `checkpointd status` on the secondary.",
         )
     return None
+
+
+def volume_path_changed(paths: Mapping[str, str]) -> Problem:
+    """Return the problem of disks whose paths no longer name the volumes that the guest has open."""
+    facts = (f"{path} is no longer the volume that the guest uses as {disk}." for disk, path in paths.items())
+    return Problem(
+        "volume-path-changed",
+        f"{' '.join(facts)} The guest still writes to the original, and cannot boot from a copy.",
+        "Keep the guest and its primary running, and see `checkpointd runbook volume-path-changed`.",
+    )
 
 
 def combined(first: Problem | None, second: Problem | None) -> Problem | None:

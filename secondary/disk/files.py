@@ -16,7 +16,7 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
-from checkpointd.block import geometry
+from checkpointd.block import geometry, open_volume
 from checkpointd.block.io_stall import PendingCalls
 from checkpointd.block.superblock import AREAS, BLOCK
 from checkpointd.block.volume import loop_of
@@ -160,6 +160,11 @@ class DirectFile:
             os.ftruncate(self._fd, size)
             os.fsync(self._fd)
         self.size = size
+
+    def identify(self) -> open_volume.OpenVolume:
+        """Identify the open volume. Raises OSError."""
+        with self._calls.timing(self.name):
+            return open_volume.of_descriptor(self._fd, self._path)
 
     def is_at_path(self) -> bool | None:
         """Return whether the path still names the open volume; None: it names nothing. Any thread may call this."""

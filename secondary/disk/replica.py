@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.block.io_stall import Stall
+    from checkpointd.block.open_volume import OpenVolume
     from checkpointd.block.overlay import DiskOverlay
     from checkpointd.secondary.disk.files import DirectFile
     from checkpointd.secondary.disk.records import UnchangedRegion
@@ -249,6 +250,14 @@ class GuestDisks:
     def paths(self) -> Mapping[str, Path]:
         """The volumes that are open, by disk."""
         return self._paths if self._store else {}
+
+    @property
+    def opened(self) -> dict[str, OpenVolume]:
+        """The open volume of each disk, whatever its path names now. Raises DiskError."""
+        try:
+            return {disk: volume.identify() for disk, volume in self._volumes.items()}
+        except OSError as error:
+            raise DiskError(f"Cannot identify the guest's volumes: {error}. Check the kernel log.") from error
 
     @property
     def synced(self) -> EpochId | None:

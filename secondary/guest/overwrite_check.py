@@ -19,6 +19,7 @@ from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from checkpointd.block.open_volume import OpenVolume
     from checkpointd.ha.arbiter import VolumeProbe
     from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
@@ -56,8 +57,8 @@ class OverwriteCheck:
 
         def approve(exchanged: bool) -> None:
             # A volume may just have been created, and only the journal shows that one was overwritten in place.
-            now = {each.path: each.identity for each in start_gate.probe_running(disks.paths)}
-            opened = [replace(each, identity=each.identity or now[each.path], modified=exchanged) for each in volumes]
+            now = disks.opened
+            opened = [replace(_as_opened(each, now[each.disk]), modified=exchanged) for each in volumes]
             self._records.update(self._uuid, lambda record: self._as_secondary(record, hello, address, source, opened))
 
         try:
@@ -144,3 +145,16 @@ def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
     known = record.volume(volume.path)
     same = known is not None and (known.identity, known.disk) == (volume.identity, volume.disk)
     return known.content if known and same else VolumeContent.UNKNOWN
+
+
+def _as_opened(checked: VolumeProbe, volume: OpenVolume) -> VolumeProbe:
+    """Return a probe with the identity of the open volume. Raises VolumeError unless that is the volume that was
+    checked, or a blank one where there was none.
+    """
+    same = checked.identity == volume.identity if checked.identity else start_gate.probe("", volume.source).blank
+    if not same:
+        raise VolumeError(
+            f"{checked.path} was replaced while the secondary opened it. Nothing is written. Check the volume, and "
+            "protect the guest again."
+        )
+    return replace(checked, identity=volume.identity)

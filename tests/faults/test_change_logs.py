@@ -88,7 +88,7 @@ class Hosts:
 
     def await_clean_bitmap(self, host: str) -> None:
         (era_file,) = self.hypervisor(host).records(self.rig.directory / "state").host_dir.glob("disks/*.eras")
-        tracker, client = tracker_of(self.info(host), era_file), self.client()
+        tracker, client = tracker_of(self.info(host), era_file, self.volume(host)), self.client()
 
         def is_clean() -> bool:
             client.request("ping")

@@ -20,6 +20,7 @@ from tests.support.oracles.resources import get, url_of
 from tests.support.processes import until
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
 from tests.support.rigs.installation import PEER_TIMEOUT
+from tests.support.volume_changes import replaced
 
 NEWER = "written-on-beta"
 FORCE = (NAME, "--force")
@@ -86,6 +87,24 @@ def diverge(alpha: Host, beta: Host) -> Daemon:
         assert "WRITES THAT ARE MISSING HERE" in alpha.do("standalone", *FORCE)
         alpha.boot()
     return secondary
+
+
+def test_volume_replaced_under_running_guest_is_reported_and_not_booted(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    replaced(alpha.volume)
+    until(lambda: "is no longer the volume" in primary.log.read_text(), "the alarm")
+    primary.process.terminate()
+    primary.process.wait()
+    primary = alpha.try_protect(beta)
+    alpha.write("after-the-copy")
+    status = alpha.run("status", "--exit-code")
+    assert status.returncode != 0
+    assert "volume-path-changed" in status.stdout
+    alpha.shut_down(guest, primary)
+    assert_refused(alpha.try_boot(), "was replaced")
+    assert "every write up to that shutdown" in beta.do("failover", *FORCE)
+    assert beta.has("after-the-copy")
 
 
 def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> None:

@@ -19,7 +19,6 @@ import os
 import zlib
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 from checkpointd.block.statx import file_id
@@ -35,6 +34,7 @@ from checkpointd.util.proc import machine_boot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
+    from pathlib import Path
 
 log = logging.getLogger(__name__)
 
@@ -125,11 +125,13 @@ class ChangeLog:
             self._store(replace(record, dirty=dirty, map_name=path.name, map_format=kind))
             return path.absolute()
 
-    def stop(self, era_file: Path) -> None:
-        """Store the fingerprint of the volume, because the run with this era map has ended cleanly."""
+    def stop(self, era_file: Path, volume: Path) -> None:
+        """Store the fingerprint of the volume, because the run with this era map has ended cleanly. `volume`: its
+        OpenVolume.source.
+        """
 
         def closed(record: ChangeRecord) -> ChangeRecord:
-            volume, eras = Path(record.volume), era_map.read(era_file, record.map_format)
+            eras = era_map.read(era_file, record.map_format)
             recent = heapq.nlargest(FINGERPRINT_REGIONS, filter(eras.__getitem__, range(len(eras))), eras.__getitem__)
             offsets = [region * REGION_BYTES for region in recent] + [each.offset for each in record.fingerprint]
             evidence.flush(volume)
@@ -170,12 +172,12 @@ class ChangeLog:
         dirty, kept = _clean(size), tuple(samples)
         self._update(era_file, lambda record: replace(record, points=(points,), dirty=dirty, era=era, samples=kept))
 
-    def take_samples(self, offsets: Iterable[int]) -> list[ExtentSample]:
+    def take_samples(self, volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
         """Flush the volume, and sample it at these offsets (bytes, newest first) and at those of the record."""
         with self._ignoring_damage():
             if record := self.load():
-                evidence.flush(Path(record.volume))
-                return _sample(Path(record.volume), [*offsets, *(each.offset for each in record.samples)])
+                evidence.flush(volume)
+                return _sample(volume, [*offsets, *(each.offset for each in record.samples)])
         return []
 
     # ------------------------------------------------------------ while this host is the secondary

@@ -14,11 +14,12 @@ import errno
 import fcntl
 import logging
 import os
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block import dm, loop
+from checkpointd.block import dm, loop, open_volume
 from checkpointd.block.tracking import era_map
 from checkpointd.block.tracking.baseline import REGION_BYTES, region_count
 from checkpointd.block.tracking.change_log import ChangeLog
@@ -27,7 +28,8 @@ from checkpointd.block.tracking.tracker import Tracker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
+
+    from checkpointd.block.open_volume import OpenVolume
 
 log = logging.getLogger(__name__)
 
@@ -78,11 +80,18 @@ def remove(device: str) -> None:
     Raises OSError: EBUSY while the guest has the device open.
     """
     _remove_if_present(device)
-    era_file = _era_file(dm.read(name_of(device)))
-    _remove_if_present(name_of(device), deferred=True)
-    if era_file is not None:
+    table = dm.read(name_of(device))
+    era_file, volume = _era_file(table), None
+    with ExitStack() as stack:
+        with suppress(OSError, ValueError):  # the next start reports a damaged log, and treats this stop as a crash
+            if table and era_file and (record := ChangeLog.of(era_file).load()):
+                below = Path(dm.path_of(_devices(table)[1]))  # a loop device is detached with the era device
+                found = stack.enter_context(open_volume.of_device(below, Path(record.volume)))
+                volume = found.source if found.identity == record.identity else None  # None: the file was deleted
+        _remove_if_present(name_of(device), deferred=True)
         try:
-            ChangeLog.of(era_file).stop(era_file)
+            if era_file and volume:
+                ChangeLog.of(era_file).stop(era_file, volume)
         except OSError as error:
             log.warning(
                 "Cannot store the fingerprint of %s: %s. The next resync may compare the entire disk. No action is "
@@ -90,6 +99,14 @@ def remove(device: str) -> None:
                 device,
                 error,
             )
+
+
+def mapped_volume(device: str, path: Path) -> AbstractContextManager[OpenVolume]:
+    """Provide the volume that a guest's device maps, and that was attached from `path`. Raises OSError."""
+    table = dm.read(device)
+    if table is None or table.kind not in ("linear", "mirror"):
+        raise OSError(errno.ENXIO, os.strerror(errno.ENXIO), device)
+    return open_volume.of_device(Path(dm.path_of(volume_below(device, table))), path)
 
 
 def volume_below(device: str, table: dm.Table) -> dm.Device:
@@ -127,11 +144,13 @@ def tracker(device: str, size: int, drain: Callable[[], None]) -> Tracker | None
     writes that were in flight have completed and are recorded. Raises OSError.
     """
     name = name_of(device)
-    era_file = _era_file(dm.read(name))
-    if era_file is None:
+    table = dm.read(name)
+    era_file = _era_file(table)
+    if table is None or era_file is None:
         return None
+    volume = Path(dm.path_of(_devices(table)[1]))
     next_era = partial(_next_era, name, era_file, drain)
-    return Tracker(ChangeLog.of(era_file), era_file, size, PERIOD, partial(_read, name, era_file), next_era)
+    return Tracker(ChangeLog.of(era_file), era_file, volume, size, PERIOD, partial(_read, name, era_file), next_era)
 
 
 def _next_era(name: str, era_file: Path, drain: Callable[[], None]) -> int:

@@ -18,6 +18,7 @@ class Tracker(NamedTuple):
 
     log: ChangeLog
     era_file: Path  # the era map of the guest's current run
+    volume: Path  # opens the volume that the guest writes to, whatever its configured path names now
     size: int  # of the disk, in bytes
     # s; the shortest era. A shorter one leaves fewer regions dirty after a crash, but the first write to a region in
     # each era waits for a flush of the map.

@@ -41,11 +41,12 @@ ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cos
 ALIVE_TIMEOUT = 0.5
 
 
-def tracker_of(info: DomainInfo, era_file: Path) -> Tracker:
+def tracker_of(info: DomainInfo, era_file: Path, volume: Path) -> Tracker:
     """Return the change tracking of a running guest's disk, whose host writes this era map."""
     return Tracker(
         ChangeLog.of(era_file),
         era_file,
+        volume,
         info.disks[NAME],
         ERA,
         lambda: era_map.read(era_file, era_map.EraMapFormat.FLAT),
@@ -220,7 +221,7 @@ class EmbeddedDomain:
         self._disks: EmbeddedDisks | None = None
         try:
             if of_disk:
-                tracker = tracker_of(self._info, Path(answer["era_file"]))
+                tracker = tracker_of(self._info, Path(answer["era_file"]), Path(f"/proc/self/fd/{of_disk[2]}"))
                 self._disks = EmbeddedDisks(
                     self._call, tracker, of_disk[0], of_disk[1], of_disk[2], sum(self._info.disks.values())
                 )

@@ -297,6 +297,10 @@ class GuestHost:
             case "attach":
                 self._attach(connection)
                 return
+            case "open-volume" if self._volume is not None:
+                with open(_read_only(self._pointer.disk.fd), "rb", buffering=0) as file:
+                    self._answer(connection, {}, (file.fileno(),))
+                return
             case "detach":
                 self._require_engine(connection)
                 self._detach()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from checkpointd.block import open_volume
 from checkpointd.daemon import paths
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.store import OwnershipStore
@@ -30,8 +31,10 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
+    from checkpointd.block.open_volume import OpenVolume
     from checkpointd.block.overlay import DiskOverlay
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
@@ -164,6 +167,14 @@ class EmbeddedHypervisor:
 
     def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
         return {name: volume.path_of(self.namespace, info.uuid) for name in info.disks}
+
+    @contextmanager
+    def open_volumes(self, info: DomainInfo) -> Iterator[dict[str, OpenVolume]]:
+        if not info.disks:
+            yield {}
+            return
+        with open(toolstack.open_volume(info), "rb", buffering=0) as file:
+            yield {volume.NAME: open_volume.of_descriptor(file.fileno(), volume.path_of(self.namespace, info.uuid))}
 
     def domains(self) -> list[DomainInfo]:
         return read_domains(self.namespace)

@@ -104,6 +104,10 @@ class EmbeddedGuestState:
 
 
 def _request(info: DomainInfo, request: protocol.Message, timeout: float) -> protocol.Message:
+    return _call(info, request, timeout)[0]
+
+
+def _call(info: DomainInfo, request: protocol.Message, timeout: float) -> tuple[protocol.Message, list[int]]:
     try:
         connection = protocol.connect(Path(info.host.control), timeout)
     except OSError as error:
@@ -112,7 +116,7 @@ def _request(info: DomainInfo, request: protocol.Message, timeout: float) -> pro
             "process is running."
         ) from error
     with closing(connection):
-        return protocol.call(connection, request)[0]
+        return protocol.call(connection, request)
 
 
 def query(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> EmbeddedGuestState:
@@ -140,6 +144,12 @@ def query_all(domains: Iterable[DomainInfo], timeout: float) -> dict[int, Embedd
 
 def _state_of(fields: protocol.Message) -> EmbeddedGuestState:
     return EmbeddedGuestState(**{**fields, "info": codec.decode(DomainInfo, fields["info"])})
+
+
+def open_volume(info: DomainInfo) -> int:
+    """Return a read-only descriptor of the file that the guest's host has open as the disk. The caller closes it."""
+    (fd,) = _call(info, {"op": "open-volume"}, protocol.TIMEOUT)[1]
+    return fd
 
 
 def next_era(info: DomainInfo) -> int:

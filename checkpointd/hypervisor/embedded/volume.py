@@ -14,9 +14,10 @@ import logging
 import os
 from typing import TYPE_CHECKING
 
-from checkpointd.block import geometry
+from checkpointd.block import geometry, open_volume
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.block.tracking.era_map import EraMapFormat
+from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.lib import check, lib
 from checkpointd.util.errors import DomainBusyError, HypervisorError
@@ -76,11 +77,12 @@ class EmbeddedVolume:
 
     def __init__(self, namespace: Path, uuid: str, size: int, state_dir: Path) -> None:
         """Open the disk. Raises HypervisorError if there is none of at least this size, and DomainBusyError if another
-        process serves it.
+        process serves it. Raises VolumeError if it is not the volume in the ownership record.
         """
         path = path_of(namespace, uuid)
         self._running = path.with_suffix(".running")
-        self._change_log = ChangeLog(OwnershipStore(state_dir, namespace.name).host_dir, uuid, NAME)
+        records = OwnershipStore(state_dir, namespace.name)
+        self._change_log = ChangeLog(records.host_dir, uuid, NAME)
         if not path.exists():
             raise HypervisorError(
                 f"The guest's disk {path} does not exist. The guest was not started. Restore the file, or create a "
@@ -94,6 +96,8 @@ class EmbeddedVolume:
         self._fds = [os.open(path, os.O_RDWR | os.O_CLOEXEC)]
         try:
             _lock(self._fds[0], path)
+            self._opened = open_volume.of_descriptor(self._fds[0], path)
+            start_gate.require_recorded(records.load(uuid), self._opened)
             self._fds.append(self._make_memory(size))
             self.era_file = self._change_log.start(path, size, EraMapFormat.FLAT)
             self._fds.append(os.open(self.era_file, os.O_RDWR | os.O_CLOEXEC))
@@ -126,9 +130,9 @@ class EmbeddedVolume:
         return fds
 
     def stop(self) -> None:
-        """Record a clean stop in the change log. The disk must not be written after this call."""
+        """Record a clean stop in the change log. The disk must still be open, and not be written after this call."""
         try:
-            self._change_log.stop(self.era_file)
+            self._change_log.stop(self.era_file, self._opened.source)
         except OSError as error:
             log.warning(
                 "Cannot store the fingerprint of the guest's disk: %s. The next resync may compare the entire disk. "

@@ -36,8 +36,10 @@ from checkpointd.util.proc import HostIdentity, machine_boot
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from contextlib import AbstractContextManager
     from pathlib import Path
 
+    from checkpointd.block.open_volume import OpenVolume
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import UnsafeOptions
 
@@ -72,6 +74,9 @@ class XenHypervisor:
     def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
         paths = disk_config.paths_of(str(info.config["xl"])) if info.disks else {}
         return {disk: paths[disk] for disk in info.disks if disk in paths}
+
+    def open_volumes(self, info: DomainInfo) -> AbstractContextManager[dict[str, OpenVolume]]:
+        return disk_config.open_volumes(info.uuid, self.volume_paths(info))
 
     def domains(self) -> list[DomainInfo]:
         """List the running domains except dom0 and secondary VMs, without their xl configurations (see find())."""
@@ -322,7 +327,7 @@ class XenHypervisor:
     @staticmethod
     def _with_config(info: DomainInfo, known: xl.XlConfig) -> DomainInfo:
         config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages}
-        volumes = disk_config.measure_all(known.text)
+        volumes = disk_config.measure_all(info.uuid, known.text)
         if volumes:
             config[VOLUMES] = disk_config.render(volumes)
         return replace(info, config=config, disks={disk: volume.size for disk, volume in volumes.items()})

@@ -409,7 +409,8 @@ class Engine:
             self._table = Table(domain)
             if tap:
                 tap(self._table)
-            volumes = start_gate.probe_running(hypervisor.volume_paths(domain.info))
+            opened = stack.enter_context(hypervisor.open_volumes(domain.info))
+            volumes = start_gate.probe_open(records.load(guest.info.uuid), opened)
             address = PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
             record = records.update(
                 guest.info.uuid,
@@ -427,6 +428,7 @@ class Engine:
                     **chosen,
                 ),
                 Tapped(domain, self._table.address if tap else domain.table, info or domain.info),
+                volumes=opened,
                 term=record.term,
                 generations=record.generations,
                 first_epoch=block.start,

@@ -46,7 +46,7 @@ class Host:
         self.start()
         self.write(3)
         era = self.next_era()
-        self.log.advance(self.era_file, POINTS, era, SIZE, self.log.take_samples([3 * REGION_BYTES]))
+        self.log.advance(self.era_file, POINTS, era, SIZE, self.log.take_samples(self.volume, [3 * REGION_BYTES]))
         self.write(5)
 
     def start(self) -> None:
@@ -68,7 +68,13 @@ class Host:
 
     def tracker(self) -> Tracker:
         return Tracker(
-            self.log, self.era_file, SIZE, 1.0, lambda: era_map.read(self.era_file, EraMapFormat.FLAT), self.next_era
+            self.log,
+            self.era_file,
+            self.volume,
+            SIZE,
+            1.0,
+            lambda: era_map.read(self.era_file, EraMapFormat.FLAT),
+            self.next_era,
         )
 
     def baseline(self) -> Baseline | None:
@@ -130,7 +136,7 @@ def test_sync_point_of_a_repeated_epoch_number_is_unknown() -> None:
 def test_baseline_across_restarts_accumulates_dirty_regions(host: Host, clean: bool) -> None:
     for region in (7, 8):
         if clean:
-            host.log.stop(host.era_file)
+            host.log.stop(host.era_file, host.volume)
         host.start()
         host.write(region)
     assert dirty(host.baseline()) == dirty(host.log.reopen(host.volume)) == [5, 7, 8]
@@ -178,7 +184,7 @@ FAULTS: dict[str, Callable[[Host], object]] = {
 @pytest.mark.parametrize("fault", FAULTS)
 def test_baseline_after_an_offline_fault_is_none(host: Host, fault: str, as_secondary: bool, clean: bool) -> None:
     if clean:
-        host.log.stop(host.era_file)
+        host.log.stop(host.era_file, host.volume)
     FAULTS[fault](host)
     if as_secondary:
         assert host.log.reopen(host.volume) is None
@@ -190,7 +196,7 @@ def test_baseline_after_an_offline_fault_is_none(host: Host, fault: str, as_seco
 @pytest.mark.parametrize("clean", [False, True], ids=["crash", "shutdown"])
 def test_baseline_after_an_offline_write_outside_all_samples_is_none(host: Host, clean: bool) -> None:
     if clean:
-        host.log.stop(host.era_file)
+        host.log.stop(host.era_file, host.volume)
     host.write_offline(9)
     assert host.log.reopen(host.volume) is None
 
@@ -207,9 +213,9 @@ def test_advance_by_an_engine_of_an_earlier_run_is_ignored(host: Host) -> None:
 
 
 def test_modified_offline_is_true_only_for_changed_content_after_a_clean_stop(host: Host) -> None:
-    host.log.stop(host.era_file)
+    host.log.stop(host.era_file, host.volume)
     host.start()  # a run without writes keeps the regions of the fingerprint
-    host.log.stop(host.era_file)
+    host.log.stop(host.era_file, host.volume)
     os.truncate(host.volume, 2 * SIZE)
     replace_volume(host)
     assert not host.modified()

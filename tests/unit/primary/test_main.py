@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -146,7 +146,7 @@ def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> A
     hypervisor, nothing = Mock(), Mock()
     hypervisor.attach.return_value.unsafe = list(unsafe)
     hypervisor.attach.return_value.info = guest("xen")
-    hypervisor.volume_paths.return_value = {}
+    hypervisor.open_volumes.return_value = nullcontext({})
     records = OwnershipStore(tmp_path)
     if before is not None:
         records.update(UUID, lambda _: before)

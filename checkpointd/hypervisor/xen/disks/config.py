@@ -5,17 +5,22 @@ A disk is replicated if it has `script=block-checkpointd`. Each host has its own
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.block import dm, geometry
 from checkpointd.block.shared_storage import network_name
+from checkpointd.block.tracking import dm_era
 from checkpointd.util.errors import HypervisorError, VolumeSizeError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
+
+    from checkpointd.block.open_volume import OpenVolume
 
 SCRIPT: Final = "block-checkpointd"
 
@@ -46,22 +51,49 @@ def measure(path: Path, root: Path = Path("/")) -> VolumeInfo:
     return VolumeInfo(*geometry.measure(path, root), network_name(path, root))
 
 
-def measure_all(config: str) -> dict[str, VolumeInfo]:
+@contextmanager
+def open_volumes(uuid: str, paths: Mapping[str, Path]) -> Iterator[dict[str, OpenVolume]]:
+    """Provide the volumes that the devices of a running guest map. `paths`: by disk. Raises HypervisorError."""
+    with ExitStack() as stack:
+        found = {}
+        for disk, path in paths.items():
+            try:
+                found[disk] = stack.enter_context(dm_era.mapped_volume(dm.device_name(uuid, disk), path))
+            except OSError as error:
+                raise HypervisorError(
+                    f"Cannot identify the volume of the guest's disk {disk}: {error}. The disk cannot be replicated. "
+                    "Check `dmsetup ls --tree`, then retry."
+                ) from error
+        yield found
+
+
+def measure_all(uuid: str, config: str) -> dict[str, VolumeInfo]:
     """Measure the disks of a guest that runs here, as the guest sees them: a volume may have grown below its disk.
     Raises HypervisorError.
     """
     found = {}
     for disk, path in paths_of(config).items():
         try:
-            device = dm.device_over(path)
-            seen = geometry.of_device(*dm.number(device)) if device else geometry.measure(path)
-            found[disk] = VolumeInfo(*seen, network_name(path, geometry.ROOT))
+            found[disk] = _measure_attached(dm.device_name(uuid, disk), path) or measure(path, geometry.ROOT)
         except OSError as error:
             raise HypervisorError(
                 f"Cannot access {path}, the guest's disk {disk}: {error.strerror}. Check that the volume exists and "
                 "is active (`lvs`, `lsblk`), then retry."
             ) from error
     return found
+
+
+def _measure_attached(device: str, path: Path) -> VolumeInfo | None:
+    """Measure a guest's device. None: the toolstack has not created it yet, or has removed it. Raises OSError."""
+    if device not in dm.names(device):
+        return None
+    try:
+        with dm_era.mapped_volume(device, path) as volume:
+            return VolumeInfo(*geometry.of_device(*dm.number(device)), network_name(volume.source, geometry.ROOT))
+    except OSError as error:
+        if error.errno not in (errno.ENXIO, errno.ENOENT):
+            raise
+        return None
 
 
 def render(volumes: Mapping[str, VolumeInfo]) -> str:

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block import dm, geometry, resize
+from checkpointd.block import dm, geometry, open_volume, resize
 from checkpointd.block.superblock import journal_of, read_superblock
 from checkpointd.block.tracking import dm_era
 from checkpointd.block.tracking.change_log import ChangeLog
@@ -36,6 +36,8 @@ TIMEOUT: Final = 20.0  # s for a dom0 program that normally takes milliseconds; 
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
 _BOOT: Final = "boot"  # replaces the UUID in the name of a device for a boot loader
 _BLOCK_LOCK: Final = "var/run/xen-hotplug/block"  # of Xen's own script for disks (tools/hotplug/Linux/locking.sh)
+
+_AdmittedDisk = tuple[OwnershipStore, str, str]  # the start gate's records, the guest's UUID, and the disk's name
 
 
 def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) -> None:
@@ -63,21 +65,20 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         uuid, name = guest[0].removeprefix("/vm/"), guest[1]
         device = dm.device_name(uuid, disk)
         stays = _is_protected(device, state_dir, run_dir)  # the guest is rebooting, and keeps its device
-        if stays and ((known := records.load(uuid).volume(target)) is None or known.disk != disk):
+        if stays and not _maps(device, Path(target)):
             raise VolumeError(
                 f"Cannot start {name}: it is protected with another volume than {target} as {disk}. Stop its primary, "
                 "then start the guest again."
             )
         # A device left by the guest's previous domain does not count as a user of the volume: it is removed below.
         _admit(records, run_dir, domid, uuid, name, {disk: Path(target)}, exclusive=not _exists(device))
-        change_log = ChangeLog(state_dir, uuid, disk)
         if stays:
             _grow(uuid, run_dir)
         elif name.endswith(INCOMING):  # keep the size that the guest had: this host's volume may be larger
             superblock = read_superblock(journal_of(state_dir, uuid))
-            _create(device, target, root, change_log, superblock.disks.get(disk) if superblock else None)
+            _create(device, target, root, (records, uuid, disk), superblock.disks.get(disk) if superblock else None)
         else:
-            _create(device, target, root, change_log)
+            _create(device, target, root, (records, uuid, disk))
     else:
         start_gate.admit_boot_loader(records, Path(target))
         device = _boot_device(disk, target, root)
@@ -118,9 +119,8 @@ def move_to_volume(records: OwnershipStore, domid: int, uuid: str, name: str, di
     dm.clear(device)
     dm_era.release(device)  # of an attempt that was interrupted
     _admit(records, None, domid, uuid, name + INCOMING, {disk: Path(target)})  # a failover needs no permit
-    change_log = ChangeLog(records.host_dir, uuid, disk)
     with _as_device(target, root) as volume:
-        below = dm_era.create(device, volume, size, change_log, Path(target), _loop_devices_locked(root))
+        below = _track((records, uuid, disk), volume, Path(target), size, root)
         dm.resume(device, dm.linear(size, dm.number_of(below)))
 
 
@@ -235,17 +235,34 @@ def _exists(device: str) -> bool:
     return _kind(device) is not None or _kind(dm_era.name_of(device)) is not None
 
 
-def _create(device: str, target: str, root: Path, change_log: ChangeLog | None = None, size: int | None = None) -> None:
-    """Create the device-mapper device over an unused volume. `change_log` tracks the writes; None: there are no writes.
+def _maps(device: str, path: Path) -> bool:
+    """Return whether a guest's device maps the volume that is at `path` now. Raises OSError."""
+    with dm_era.mapped_volume(device, path) as volume:
+        return volume.is_at_path()
+
+
+def _track(admitted: _AdmittedDisk, volume: str, path: Path, size: int | None, root: Path) -> str:
+    """Start the change log of a disk; see dm_era.create(). Raises VolumeError unless the block device `volume` is the
+    volume that the start gate has found at `path`, and OSError.
+    """
+    records, uuid, disk = admitted
+    with open_volume.of_device(Path(volume), path) as opened:
+        start_gate.require_recorded(records.load(uuid), opened)
+    change_log = ChangeLog(records.host_dir, uuid, disk)
+    return dm_era.create(dm.device_name(uuid, disk), volume, size, change_log, path, _loop_devices_locked(root))
+
+
+def _create(
+    device: str, target: str, root: Path, admitted: _AdmittedDisk | None = None, size: int | None = None
+) -> None:
+    """Create the device-mapper device over an unused volume. `admitted` is None if there are no writes.
     `size`: of the device, in bytes; None: that of the volume.
     """
     try:
         if _exists(device):
             dm_era.remove(device)  # an earlier domain of the guest has left it
         with _as_device(target, root) as volume:
-            below = volume
-            if change_log is not None:
-                below = dm_era.create(device, volume, size, change_log, Path(target), _loop_devices_locked(root))
+            below = _track(admitted, volume, Path(target), size, root) if admitted else volume
             try:
                 dm.create_linear(device, below, size)
             except OSError:
@@ -265,7 +282,7 @@ def _as_device(target: str, root: Path) -> Iterator[str]:
     """
     start_gate.require_unused(Path(target), root)
     if stat.S_ISBLK(_mode_of(target)):
-        yield target
+        yield os.path.realpath(target)  # a symbolic link may change
         return
     file = os.path.realpath(target)
     # With direct I/O on a disk with larger sectors, newer kernels would give the loop device that sector size.

@@ -140,7 +140,9 @@ def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0:
         tracker = disks.trackers[0]
         write(device, 3)
         assert live(tracker) == [2, 3]
-        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, tracker.log.take_samples([0]))
+        tracker.log.advance(
+            tracker.era_file, POINTS, tracker.next_era(), tracker.size, tracker.log.take_samples(tracker.volume, [0])
+        )
         closed = disks.write_log.close_epoch()
         write(device, 4)
         assert (live(tracker), disks.write_log.written_after(0, closed)) == ([4], [4])

@@ -16,7 +16,8 @@ from checkpointd.block import dm, geometry, io_stall
 from checkpointd.block.mirror import MirroredDisks
 from checkpointd.block.volume import loop_of
 from checkpointd.cli.main import main
-from checkpointd.ha.store import DaemonLock
+from checkpointd.ha import start_gate
+from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.native import DigestKey
@@ -30,9 +31,10 @@ from tests.support.lvm import LVM_CONF, sh
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
+from tests.support.volume_changes import CHANGES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = dm.device_name(UUID, "xvda")
@@ -85,7 +87,7 @@ class Host:
     @contextmanager
     def protected(self, volume: Path) -> Iterator[MirroredDisks]:
         """Attach as an engine does, and check that an initial sync reproduces the guest's disk."""
-        size = disk_config.measure_all(config(volume))["xvda"].size
+        size = disk_config.measure_all(UUID, config(volume))["xvda"].size
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": size})
         with closing(MirroredDisks(info, self.run_dir, print, self.primary.attach().restart)) as disks:
             shadow, comparison = (
@@ -195,8 +197,8 @@ def test_sectors_4096_are_replicated_and_match_only_4096(host: Host) -> None:
             assert geometry.measure(device).sector == 4096
         for ours, theirs in ((large, small), (small, large)):
             with pytest.raises(HypervisorError, match="has sectors of"):
-                disk_config.find_replica_volumes(config(ours), disk_config.measure_all(config(theirs)))
-        assert disk_config.find_replica_volumes(config(large), disk_config.measure_all(config(large))) == {
+                disk_config.find_replica_volumes(config(ours), disk_config.measure_all("other", config(theirs)))
+        assert disk_config.find_replica_volumes(config(large), disk_config.measure_all(UUID, config(large))) == {
             "xvda": large
         }
 
@@ -237,3 +239,38 @@ def test_nbd_device_probed_by_lvm_and_blkid_logs_no_error(host: Host, volume: Pa
     with host.protected(volume):
         sh("dmesg --clear; pvs --all; wipefs /dev/nbd0; blkid --probe /dev/nbd0 || true")
         assert "error" not in sh("dmesg")
+
+
+def hidden_by_mount(path: Path) -> None:
+    sh(f"exec 3<{path}; mount -t tmpfs none {path.parent}; cat <&3 >{path}")
+
+
+def assert_original_is_used(host: Host, path: Path, change: Callable[[Path], object]) -> None:
+    device = host.add(path)
+    record = OwnershipStore(host.state_dir).load(UUID)
+    with disk_config.open_volumes(UUID, {"xvda": path}) as before:
+        assert before["xvda"].is_at_path()
+        change(path)
+        assert not before["xvda"].is_at_path()
+    write(device, 0, b"n" * 4096)
+    with host.protected(path) as disks, disk_config.open_volumes(UUID, {"xvda": path}) as opened:
+        assert not opened["xvda"].is_at_path()
+        assert start_gate.probe_open(record, opened)[0].identity == record.volumes[0].identity
+        for source in (opened["xvda"].source, disks.trackers[0].volume):
+            assert source.read_bytes()[:4096] == b"n" * 4096
+    host.close()
+
+
+@pytest.mark.parametrize("change", [*CHANGES, hidden_by_mount])
+def test_raw_file_path_changed_under_guest_original_is_used(host: Host, change: Callable[[Path], None]) -> None:
+    path = host.folder / "images/web.img"
+    path.parent.mkdir()
+    path.write_bytes(b"o" * 2 * MIB)
+    assert_original_is_used(host, path, change)
+
+
+def test_block_device_link_changed_under_guest_original_is_used(host: Host) -> None:
+    with loop_device(host.folder / "a", 2 * MIB) as first, loop_device(host.folder / "b", 4 * MIB) as second:
+        (path := host.folder / "link").symlink_to(dm.path_of(dm.create_linear("original", str(first))))
+        assert_original_is_used(host, path, lambda _: sh(f"ln -sf {second} {path}"))
+        dm.remove("original", deferred=True)

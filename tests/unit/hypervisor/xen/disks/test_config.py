@@ -52,7 +52,7 @@ def test_measure_raw_file_rounds_down_to_sectors(image: Path) -> None:
 
 def test_render_and_parse_keep_the_order_of_disks(image: Path) -> None:
     text = config(disk("xvdb", image), disk("xvda", image))
-    there = disk_config.parse(disk_config.render(disk_config.measure_all(text)))
+    there = disk_config.parse(disk_config.render(disk_config.measure_all("uuid", text)))
     assert [*there] == ["xvdb", "xvda"]
     assert disk_config.find_replica_volumes(text, there) == {"xvdb": image, "xvda": image}
 
@@ -83,7 +83,7 @@ def test_all_volume_problems_are_reported_together(image: Path) -> None:
         disk_config.find_replica_volumes(text, wanted)
     assert all(part in str(refusal.value) for part in ("9437184 bytes", "Grow it", "no disk xvdc"))
     with pytest.raises(HypervisorError, match="Cannot access /nonexistent/a, the guest's disk xvda"):
-        disk_config.measure_all(text)
+        disk_config.measure_all("uuid", text)
 
 
 def test_parse_unknown_format_is_refused() -> None:

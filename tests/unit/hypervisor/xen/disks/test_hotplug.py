@@ -14,7 +14,7 @@ from typing import IO
 
 import pytest
 
-from checkpointd.block import dm, volume
+from checkpointd.block import dm, open_volume, volume
 from checkpointd.block.nbd_server import NbdServer
 from checkpointd.block.superblock import DiskState, EpochId, Superblock, journal_of
 from checkpointd.block.tracking import dm_era
@@ -27,6 +27,7 @@ from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script as program
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
+from tests.support.volume_changes import replaced
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = f"ckpt-{WEB}-xvda"
@@ -109,6 +110,9 @@ def dom0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dom0:
     monkeypatch.setattr(dm_era, "create", lambda _device, volume, *_: volume)
     monkeypatch.setattr(dm_era, "remove", made.mapper.remove)
     monkeypatch.setattr(dm_era, "release", lambda _device: None)
+    with open_volume.at_path(made.image) as first:
+        monkeypatch.setattr(dm_era, "mapped_volume", lambda _device, path: nullcontext(first._replace(path=path)))
+    monkeypatch.setattr(open_volume, "of_device", lambda _device, path: open_volume.at_path(path))
     return made
 
 
@@ -155,6 +159,22 @@ def test_add_holds_xen_block_lock_while_choosing_loop_device(
     monkeypatch.setattr(hotplug, "fcntl", SimpleNamespace(flock=flock, LOCK_EX=fcntl.LOCK_EX))
     dom0.add()
     assert dom0.loops.read_text() == "locked\n"
+
+
+def test_add_volume_replaced_after_the_start_gate_creates_no_device(dom0: Dom0) -> None:
+    swap = f"touch {dom0.image}.new; mv {dom0.image}.new {dom0.image}"
+    program(dom0.store.programs / "losetup", f"{swap}; echo /dev/loop7")
+    with pytest.raises(VolumeError, match="was replaced while web was starting"):
+        dom0.add()
+    assert not dom0.mapper.devices
+
+
+def test_add_reboot_under_protection_with_replaced_volume_is_refused(dom0: Dom0) -> None:
+    dom0.add()
+    dom0.mapper.devices[DEVICE] = "mirror", "the same"
+    replaced(dom0.image)
+    with closing(DaemonLock(dom0.state_dir, WEB)), pytest.raises(VolumeError, match="is protected with"):
+        dom0.add()
 
 
 def test_protected_disk_survives_reboot(dom0: Dom0) -> None:
