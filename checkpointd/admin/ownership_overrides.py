@@ -148,7 +148,8 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
                 raise  # the replica may be intact
             except DiskError as error:
                 raise DiskError(f"{error} {otherwise}") from error
-            report.data = f"the disks of epoch {found.epoch.number}, {age(found.time)}. "
+            merged = " with the secondary VM's later writes" if found.merged else ""
+            report.data = f"the disks of epoch {found.epoch.number}{merged}, {age(found.time)}. "
             if not found.epoch.number:  # a resync to this former owner was rolled back
                 report.data = "the disks as the guest left them when it last ran on this host. "
             if not found.consistent:

@@ -49,6 +49,7 @@ class DiskOverlay:
         self._limit = limit
         self._changed = threading.Condition()  # guards all of the following; never held during I/O
         self._layers = [WriteSet()]  # oldest first; writes go to the last
+        self._unlogged: WriteSet | None = None  # see take_unlogged(); None: all of the first layer
         self._unblocked = False
         self._blocked = 0  # requests that wait for unblock() or drop()
         self._closed = False
@@ -131,6 +132,8 @@ class DiskOverlay:
         if self._closed:
             raise OSError(errno.ESHUTDOWN, "the disk overlay is closed")
         self._layers[-1].add(disk, extent)
+        if self._unlogged is not None and len(self._layers) == 1:
+            self._unlogged.add(disk, extent)
 
     def _wait(self) -> None:
         """Wait for the next unblock(), drop() or close(), unless requests are unblocked. The caller holds the lock."""
@@ -140,6 +143,15 @@ class DiskOverlay:
             self._blocked -= 1
 
     # ------------------------------------------------------------ rollback and failover
+
+    def take_unlogged(self) -> WriteSet:
+        """Return the writes to the first layer since the last call or drop(), for the overlay log."""
+        with self._changed:
+            writes, self._unlogged = self._unlogged, WriteSet()
+            if writes is None:
+                writes = WriteSet()
+                writes.update(self._layers[0])
+            return writes
 
     def unblock(self) -> None:
         """Complete all requests without blocking, until drop(). Call this after pausing the VM and before waiting for
@@ -152,7 +164,7 @@ class DiskOverlay:
     def drop(self) -> None:
         """Discard all writes, and enforce the limit again. No request may be in flight."""
         with self._changed:
-            self._layers, self._unblocked = [WriteSet()], False
+            self._layers, self._unlogged, self._unblocked = [WriteSet()], None, False
             self._changed.notify_all()
 
     def seal(self) -> list[WriteSet]:
@@ -168,13 +180,15 @@ class DiskOverlay:
             self._layers = [each for each in self._layers if each is not layer]
 
     def close(self) -> None:
-        """Discard all writes and end all connections. Waits for a read of a volume that is in progress. Idempotent."""
+        """End all connections, and refuse further writes. The earlier ones can still be logged and merged. Waits for a
+        read of a volume that is in progress. Idempotent.
+        """
         with self._changed:
             self._closed = True
             threads = [*self._connections.values()]
             for connection in self._connections:
                 connection.shutdown(socket.SHUT_RDWR)
-            self.drop()
+            self._changed.notify_all()
         for thread in threads:
             thread.join()
 

@@ -75,6 +75,9 @@ class Superblock:
     undo: UndoState = UndoState.NONE
     undo_end: UndoEnd = UndoEnd()  # noqa: RUF009 - immutable
     resume: bytes = b""  # the resume point of the resync (wire/resync_state.py); empty: there is none
+    # The number of the batch or superblock that has last advanced the volumes. A resync keeps it until it completes,
+    # because it can be rolled back. The overlay log applies to one version (secondary/disk/overlay_log.py).
+    version: int = 0
 
     def render(self) -> bytes:
         """Return the block to write to a slot. Raises ValueError if there are too many disks."""

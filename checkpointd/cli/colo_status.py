@@ -46,7 +46,7 @@ def tables(guests: Iterable[GuestStatus], width: int = WIDTH) -> list[str]:
             )
             primaries.append(dict(zip(PRIMARY_HEADS, cells, strict=True)))
         elif isinstance(guest, ReplicaStatus) and (vm := guest.secondary_vm):
-            copy = "none" if vm.lost else guest.copy_to_promote or "-"
+            copy = "none" if vm.lost and guest.copy_to_promote != "disks" else guest.copy_to_promote or "-"
             row = (guest.name, vm.state, str(vm.base or "-"), duration(vm.rollback_ns), copy)
             replicas.append(dict(zip(SECONDARY_HEADS, row, strict=True)))
     both = ((PRIMARY_HEADS, primaries), (SECONDARY_HEADS, replicas))
@@ -75,12 +75,12 @@ def notes(guest: GuestStatus) -> Iterator[str]:
         if causes := Counter(colo.divergences).most_common():
             yield f"Divergences: {', '.join(f'{count} {cause}' for cause, count in causes)}."
         if colo.vm_lost_ns is not None:
-            yield f"A failover has needed --force for {duration(colo.vm_lost_ns)}."
+            yield f"The guest's memory has been unprotected for {duration(colo.vm_lost_ns)}."
         elif colo.last_vm_lost_ns is not None:
-            yield f"After the last lost secondary VM, a failover needed --force for {duration(colo.last_vm_lost_ns)}."
+            yield f"After the last lost secondary VM, memory was unprotected for {duration(colo.last_vm_lost_ns)}."
     elif isinstance(guest, ReplicaStatus) and (vm := guest.secondary_vm):
         if vm.lost_ns is not None:
-            yield f"A failover has needed --force for {duration(vm.lost_ns)}."
+            yield f"The guest's memory has been unprotected for {duration(vm.lost_ns)}."
         elif vm.problem:
             yield str(vm.problem)
 

@@ -325,7 +325,8 @@ class _GuestView:
     def _failing_over(self, message: str) -> _Verdict:
         """Return the verdict for a standby that has lost the owner. A defective replica waits for an operator."""
         status = self._secondary
-        if status and (defect := status.suspect or (status.secondary_vm and status.secondary_vm.lost)):
+        vm = status.secondary_vm if status and status.copy_to_promote != "disks" else None
+        if status and (defect := status.suspect or (vm and vm.lost)):
             hint = f"Run `checkpointd runbook {'failed' if status.suspect else defect.code}`."
             return GuestState.BLOCKED, Problem(defect.code, f"{self._standby_name}: {defect.message}", hint)
         return self._pending("failing-over", message)

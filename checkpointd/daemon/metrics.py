@@ -331,7 +331,7 @@ class PrimaryMetrics(GuestMetrics):
         )
         self._colo_rollback = self._seconds("colo_rollback", "Time to roll the secondary VM back.", COLO_SECONDS)
         self._colo_vm_lost = self._gauge(
-            "colo_vm_lost_seconds", "How long a failover has needed --force because the secondary VM has died; else 0."
+            "colo_vm_lost_seconds", "How long memory has been unprotected because the secondary VM has died; else 0."
         )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
@@ -548,7 +548,7 @@ class ReplicaMetrics(GuestMetrics):
         self._vm_state = self._gauge("secondary_vm_state", "1 for the state of the secondary VM.", "state")
         self._vm_vouched = self._gauge("secondary_vm_vouched", "1 if a failover would promote the secondary VM.")
         self._vm_lost = self._gauge(
-            "secondary_vm_lost_seconds", "How long a failover has needed `--force` because the secondary VM has ended."
+            "secondary_vm_lost_seconds", "How long memory has been unprotected because the secondary VM has ended."
         )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:

@@ -88,7 +88,7 @@ class ColoStatus:
     divergences: Mapping[str, int] = field(default_factory=dict)  # by cause
     checkpoint_interval_ns: int | None = None  # mean time between the recent checkpoints in COLO mode
     rollback_ns: int | None = None  # mean duration of the recent rollbacks of the secondary VM
-    vm_lost_ns: int | None = None  # how long a failover has needed `--force` because the secondary VM died; else null
+    vm_lost_ns: int | None = None  # how long memory has been unprotected because the secondary VM died; else null
     last_vm_lost_ns: int | None = None  # length of the last such window that has ended
 
 
@@ -167,7 +167,7 @@ class SecondaryVmStatus:
     rollback_ns: int | None = None  # duration of that rollback
     divergence: str | None = None  # the cause, in the state `diverged`
     problem: Problem | None = None  # the cause, in the state `failed`
-    lost: Problem | None = None  # it has ended after it had vouched, so a failover needs `--force`; else null
+    lost: Problem | None = None  # it has ended after it had vouched, so the guest's memory is unprotected; else null
     lost_ns: int | None = None  # for how long that has been so
 
 
@@ -189,7 +189,7 @@ class ReplicaStatus(GuestStatus):
     host_dir: str = ""  # the directory with the guest's ownership record and disk journal
     warm: WarmDomainStatus | None = None  # null if the hypervisor keeps no warm domain
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
-    copy_to_promote: str | None = None  # `checkpoint` or `secondary-vm`; null without a replica
+    copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` of a lost VM; null without a replica
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null
 

@@ -8,7 +8,7 @@ have: at a boot, a failover, and when the guest continues without its secondary.
 whose acknowledged writes this host's copy contains, oldest first. A replica contains only a prefix of the last one.
 
 A failover inherits the generation that it interrupts. The old host's volumes may have later writes, but output commit
-has kept those from every client.
+has kept those from every client, or the secondary VM has made them too. If that is not certain, nothing is inherited.
 
 A guest of a cluster is *managed*. Its terms come from the records in etcd that this host adopts (cluster_record.py).
 """
@@ -113,6 +113,7 @@ class FailoverRecord:
     paused: bool = False  # from SEALED on: the new domain stays paused (promote-paused)
     generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for relinquished()
     handover: bool = False  # in a pair: the old guest is paused, and may get the term back while this one never_ran
+    complete: bool = True  # of a claim: the copy here is known to have every write that the old guest has confirmed
 
     def is_of(self, record: Ownership) -> bool:
         """Return whether `record` holds the term of this failover. Then only this host may run the guest."""
@@ -249,11 +250,11 @@ class Ownership:
         volumes = self._relabel(REPLICAS, VolumeContent.FINAL) if final else self.volumes
         return replace(self, secondary=None if self.secondary is Side.LOCAL else self.secondary, volumes=volumes)
 
-    def failed_over(self, term: int, *, override: bool = False) -> Ownership:
+    def failed_over(self, term: int, *, override: bool = False, complete: bool = True) -> Ownership:
         """Return the record of a guest that continues here from its replica, whose disks are synced. `override`: an
-        operator has forced it.
+        operator has forced it. Unless the copy is `complete` (see FailoverRecord), the old host's is not its ancestor.
         """
-        record = self._next_generation(inherit=True, override=override)
+        record = self._next_generation(inherit=complete, override=override)
         volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
         failover = self.failover
         if failover and not (self.promoted and self.term == term):  # otherwise this is a retry
@@ -309,7 +310,8 @@ class Ownership:
             )
         if stored and stored.has_claim and self.failover and self.owner is not None:
             failover = replace(self.failover, term=record.term, phase=FailoverPhase.FEEDING, proof="its claim has won")
-            return replace(self, failover=failover).failed_over(record.term, override=override)
+            won = replace(self, failover=failover)
+            return won.failed_over(record.term, override=override, complete=failover.complete)
         if self.owner is Side.LOCAL:  # also by default, if the record was removed
             current = stored is not None or self.term > 0 or record.cause is Cause.PROTECT
         else:  # the volumes of a former owner have all writes, unless a session has overwritten them since
@@ -342,14 +344,16 @@ class Ownership:
             raise self._not_in_role("owner", term - 1)
         return replace(self, cluster=replace(self.cluster, intent=term))
 
-    def claimed(self, term: int, epoch: int, boot_id: str = "") -> Ownership:
+    def claimed(self, term: int, epoch: int, boot_id: str = "", *, complete: bool = True) -> Ownership:
         """Return the record of the standby of `term` that has stopped acknowledging, and has `epoch` on its volumes.
-        `boot_id`: see FailoverRecord. Raises OwnershipError unless this host is that standby.
+        `boot_id`, `complete`: see FailoverRecord. Raises OwnershipError unless this host is that standby.
         """
         if self.cluster is None or not self.cluster.is_standby or term != self.cluster_term or self.owner is None:
             raise self._not_in_role("standby", term)
         address = self.peer.host if self.peer else ""
-        failover = FailoverRecord(self.uuid, self.name, address, term + 1, epoch, FailoverPhase.FENCING, boot_id)
+        failover = FailoverRecord(
+            self.uuid, self.name, address, term + 1, epoch, FailoverPhase.FENCING, boot_id, complete=complete
+        )
         return replace(self, failover=failover, cluster=replace(self.cluster, intent=term + 1))
 
     def unmanaged(self) -> Ownership:

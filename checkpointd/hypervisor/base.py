@@ -571,6 +571,12 @@ class Restorer(Protocol):
         """
         ...
 
+    def boot(self, info: DomainInfo) -> int:
+        """Boot the guest from its volumes, through the start gate, and return its domid. Call purge() first. Raises
+        HypervisorError and OSError.
+        """
+        ...
+
     def resume(self, left: FailoverRecord) -> int:
         """Finish a failover that an earlier secondary process started, and return the guest's domid. The failover's
         term must already be stored. Raises NoCompleteCheckpointError unless a local domain is known to hold the

@@ -140,10 +140,10 @@ groups:
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#secondary-vm-was-lost"
-          summary: "{{ $labels.domain }} cannot fail over: its secondary VM was lost {{ $value | humanizeDuration }} ago"
+          summary: "{{ $labels.domain }} has unprotected memory: its secondary VM was lost {{ $value | humanizeDuration }} ago"
           description: >-
             Clients have received replies that the last checkpoint does not include, and no later checkpoint has been
-            acknowledged. A forced failover would lose those writes. Run `checkpointd status` on both hosts.
+            acknowledged. A failover would have to boot the guest. Run `checkpointd status` on both hosts.
 
       - alert: CheckpointdColoInactive
         # An average, because each retry is in effect for a few seconds. Time without protection does not count.

@@ -27,7 +27,7 @@ class ColoEvent:
 def events(before: ColoStatus, after: ColoStatus) -> Iterator[ColoEvent]:
     """Yield what has happened between two consecutive statuses."""
     if before.vm_lost_ns is None and after.vm_lost_ns is not None:
-        text = "The secondary VM has ended after it vouched for output. A failover needs --force."
+        text = "The secondary VM has ended after it vouched for output. The guest's memory is unprotected."
         yield ColoEvent(before.mode, "vm-lost", text, problems.VM_LOST.code)
     if after.mode == "colo" and before.mode != "colo":
         yield ColoEvent(before.mode, "colo", "COLO is in effect.")
@@ -35,4 +35,4 @@ def events(before: ColoStatus, after: ColoStatus) -> Iterator[ColoEvent]:
         yield ColoEvent(before.mode, "remus", f"Remus is in effect. {after.reason.message}", after.reason.code)
     if before.vm_lost_ns is not None and after.vm_lost_ns is None:
         window = format_duration(round(after.last_vm_lost_ns or 0, -6))
-        yield ColoEvent("vm-lost", after.mode, f"A checkpoint has restored automatic failover after {window}.")
+        yield ColoEvent("vm-lost", after.mode, f"A checkpoint has restored protection after {window}.")

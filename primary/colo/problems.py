@@ -16,7 +16,7 @@ NO_OUTPUT = Problem(
 VM_LOST = Problem(
     "colo-vm-lost",
     "The secondary VM has ended after it vouched for output. Until the next checkpoint is acknowledged, a failover "
-    "would roll back replies that clients have received, and so it needs `checkpointd failover GUEST --force`.",
+    "boots the guest from its disks. A guest without disks needs `checkpointd failover GUEST --force`.",
     "If this persists, check the replication link.",
 )
 

@@ -140,6 +140,8 @@ class SecondaryVmDriver:
         """Send a VOUCH. If it is lost, the next one or a checkpoint releases its frames."""
         assert self._mirror is not None, "frames have been compared"
         peer, header = self._mirror
+        if self._instance is not None and (overlay := self._instance.overlay) is not None:
+            self._guest.worker.disks.retain(overlay)
         failpoints.point("secondary.before-vouch")
         vouch = Vouch(step.base, step.output_epoch, step.count)
         self._link.send_bulk(peer, *vouch.frame(header.session, header.term))
@@ -179,6 +181,10 @@ class SecondaryVmDriver:
         if self.machine.phase is not colo.VmPhase.COMPARING:
             return
         assert instance is not None and comparator is not None and base is not None  # noqa: PT018
+        disks, overlay = self._guest.worker.disks, instance.overlay
+        if error := disks.overlay_log_error:  # further vouches would confirm writes that a power failure loses
+            self._handle(colo.VmFailed(error))
+            return
         ready = False
         with self._containing_bugs():
             if instance.vm.ready:
@@ -196,7 +202,7 @@ class SecondaryVmDriver:
         if self._report.divergence is None:
             if comparator.divergence:
                 self._handle(colo.Diverged(comparator.divergence))
-            elif instance.overlay is not None and instance.overlay.fill >= OVERLAY_LEVEL:
+            elif overlay is not None and (overlay.fill >= OVERLAY_LEVEL or disks.overlay_log_full):
                 self._handle(colo.Diverged(Divergence.OVERLAY_FULL))
 
     @contextmanager
@@ -262,7 +268,7 @@ class SecondaryVmDriver:
                 assert instance is not None, "it has been compared"
                 self._jobs.submit(partial(self._pause, instance), ignore_result)
             case colo.ReportEnd(text):
-                self._guest.handle(ev.SecondaryVmEnded(text))
+                self._guest.handle(ev.SecondaryVmEnded(text, has_disks=self._guest.worker.disks.vouched is not None))
             case colo.CloseVm():
                 self._instance = self._comparator = self._mirror = None
                 if instance is not None:

@@ -64,7 +64,7 @@ class VmInstance:
 
     def merge(self, merge_overlay: Callable[[DiskOverlay], None]) -> None:
         """Stop the VM and pass its overlay to `merge_overlay`, unless that has succeeded before. Raises VmEndedError
-        only while the volumes are certain to be those of the checkpoint.
+        if the VM has ended before it was stopped.
         """
         with self._exclusive():
             if not self._drained:
@@ -90,7 +90,7 @@ class VmInstance:
             self.vm.interrupt()
 
     def close(self) -> None:
-        """Destroy the VM unless it was promoted, and free the overlay. Interrupts a rollback. Idempotent. Never
+        """Destroy the VM unless it was promoted, and close the overlay. Interrupts a rollback. Idempotent. Never
         raises.
         """
         self.interrupt()
@@ -104,12 +104,13 @@ class VmInstance:
                         resource.close()
                 except Exception:  # noqa: BLE001 - logged
                     log_bug(self._uuid)
+            self.overlay = None  # frees its memory, unless GuestDisks retains it
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
         with self._lock:
             if self._closed:
-                raise HypervisorError("the secondary VM has been destroyed")
+                raise VmEndedError("it has been destroyed")
             try:
                 yield
             except CheckpointdError:

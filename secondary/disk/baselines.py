@@ -173,8 +173,9 @@ class Baselines:
         """Record the regions of a disk overlay, before it is merged into synced volumes that belong to the epoch
         `checkpoint` of the guest's memory. Needs no free space. Raises DiskFailedError.
         """
-        old = self._stored
-        dirty = {disk: bytearray(old.merged(store.synced, disk, size)) for disk, size in self._sizes.items()}
+        with self._errors():
+            old = self._stored if self.session else self._load(store)
+        dirty = {disk: bytearray(old.merged(store.synced, disk, size)) for disk, size in store.sizes.items()}
         for layer in layers:
             for disk, start, end in layer.spans():
                 first, last = start // REGION_BYTES, region_count(end)

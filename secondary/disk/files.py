@@ -12,6 +12,7 @@ import fcntl
 import mmap
 import os
 import stat
+import sys
 import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from checkpointd.wire.frames import BytesLike
 
 STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
-# Bytes that an undo log leaves free in its file system. A failover has to write its records there.
+# Bytes that a log leaves free in its file system. A failover has to write its records there.
 RESERVE: Final = 64 << 20
 
 
@@ -57,7 +58,7 @@ class File(Protocol):
 
 
 class LogFile(File, Protocol):
-    """The file of an undo log, which grows as it is written."""
+    """The file of an undo log or an overlay log, which grows as it is written."""
 
     limit: int  # bytes that the log may take
 
@@ -221,12 +222,14 @@ class DirectFile:
             raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(path))
 
 
-class UndoFile(DirectFile):
-    """The undo log beside a journal. It takes space only during a resync, and never fills its file system."""
+class _GrowingFile(DirectFile):
+    """A log beside a journal. It grows as it is written, and never fills its file system."""
+
+    kind: str  # the suffix of its name
 
     def __init__(self, journal: Path, limit: int, calls: PendingCalls | None = None) -> None:
         """Open the log, and create it if it is missing. Raises StateError."""
-        path = journal.with_suffix(".undo")
+        path = journal.with_suffix(f".{self.kind}")
         self.limit = limit
         try:
             if not path.exists():
@@ -234,7 +237,9 @@ class UndoFile(DirectFile):
                 fsync_directory(path.parent)
             super().__init__(path, calls)
         except OSError as error:
-            raise StateError(f"Cannot open the undo log {path}: {error.strerror}. Check its file system.") from error
+            raise StateError(
+                f"Cannot open the {self.kind} log {path}: {error.strerror}. Check its file system."
+            ) from error
 
     def write(self, offset: int, data: BytesLike) -> None:
         """Write to the log. Raises OSError; ENOSPC if less than RESERVE would remain free."""
@@ -248,6 +253,21 @@ class UndoFile(DirectFile):
         if self.size:
             os.ftruncate(self._fd, 0)
             self.size = 0
+
+
+class UndoFile(_GrowingFile):
+    """The file of the undo log (undo.py). It takes space only during a resync."""
+
+    kind = "undo"
+
+
+class OverlayFile(_GrowingFile):
+    """The file of the overlay log (overlay_log.py). It takes space only in COLO mode."""
+
+    kind = "overlay"
+
+    def __init__(self, journal: Path, calls: PendingCalls | None = None) -> None:
+        super().__init__(journal, sys.maxsize, calls)  # checkpoints bound its size
 
 
 def make_journal(path: Path, area: int) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.block.superblock import DiskState, journal_of
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.files import UndoFile, open_exclusively
+from checkpointd.secondary.disk.files import OverlayFile, UndoFile, open_exclusively
 from checkpointd.secondary.disk.store import DiskStore
 
 if TYPE_CHECKING:
@@ -23,13 +24,14 @@ class Recovered(NamedTuple):
     epoch: EpochId  # the last consistent epoch; (0, 0): the volumes are as the guest left them on this host
     time: float | None  # when the data of that epoch was current, in s since 1970; None: unknown
     consistent: bool  # False: the undo log had overflowed, so the volumes are a mixture of `epoch` and later data
+    merged: bool = False  # they also have the secondary VM's writes after `epoch`, up to `time`
 
 
 @contextmanager
 def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[Recovered]:
     """Bring the volumes of a guest's replica to their last consistent epoch, and mark them as in use.
 
-    Replays the journal, or rolls an interrupted resync back.
+    Replays the journal, or rolls an interrupted resync back. Then merges the overlay log.
 
     `paths`: the volume of each disk, such as xvda. The journal and the volumes stay open exclusively during the `with`
     block, so that the secondary cannot take them back before the caller has recorded their new owner. The call can be
@@ -46,9 +48,12 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
             for disk, volume in paths.items()
         }
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
-        store = DiskStore(journal, volumes, undo_file, untouched=True)
+        overlay_file = files.enter_context(closing(OverlayFile(path)))
+        store = DiskStore(journal, volumes, undo_file, overlay_file, untouched=True)
         consistent = store.state is DiskState.CONSISTENT or store.roll_back()
+        baselines = Baselines(state_dir, uuid)
+        merged = consistent and store.merge_log(partial(baselines.will_merge, store, store.synced.number))
         epoch = store.hand_over()
         if consistent:
-            Baselines(state_dir, uuid).handed_over(store, paths)
-        yield Recovered(epoch, store.time or None, consistent)
+            baselines.handed_over(store, paths)
+        yield Recovered(epoch, store.time or None, consistent, merged)

@@ -20,7 +20,7 @@ from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_su
 from checkpointd.block.write_set import WriteSet
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.files import UndoFile, make_journal, open_exclusively
+from checkpointd.secondary.disk.files import OverlayFile, UndoFile, make_journal, open_exclusively
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.store import (
     RESYNC_BUFFER,
@@ -111,6 +111,7 @@ class GuestDisks:
         self._error: DiskError | None = None  # what has ended the session; the next one is refused with it
         self._replica: int | None = None  # the committed epoch of the guest's memory that the volumes belong to
         self._merged = False  # they also have writes of the secondary VM, until the next commit
+        self.vouched: DiskOverlay | None = None  # see retain()
         self._final_pending: EndReason | None = None  # how the guest has ended, until its last writes are synced
         self._handed_over_epoch: EpochId | None = None  # the result of DiskStore.hand_over(), until the next session
 
@@ -134,6 +135,25 @@ class GuestDisks:
         self._resize_reservation(store)
         self._log_overflow(store)
         return True
+
+    def retain(self, overlay: DiskOverlay) -> None:
+        """Keep the overlay of a secondary VM that is about to vouch, even if that VM ends, and log it at each sync().
+        Both end with the next commit. The VM's base must be the last acked epoch. Never blocks.
+        """
+        self.vouched = overlay
+        if (store := self._store) is not None and overlay.base is store:
+            store.vouched = overlay
+
+    @property
+    def overlay_log_full(self) -> bool:
+        store = self._store
+        return store is not None and store.overlay_log_full
+
+    @property
+    def overlay_log_error(self) -> str:
+        """Why the writes of the retained overlay do not reach stable storage; empty: they do."""
+        store = self._store
+        return store.overlay_log.error if store and self.vouched else ""
 
     @property
     def resync_interrupted(self) -> bool:
@@ -441,7 +461,7 @@ class GuestDisks:
         if self._store is not None:
             self._store.commit(EpochId(self._term, epoch))
             self._replica, self._closed, self._merged = epoch, self._seen, False
-            self._committed_point = self._point
+            self._committed_point, self.vouched = self._point, None
 
     def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
         """Queue a part for the volumes without the journal. The final part makes them consistent."""
@@ -540,7 +560,7 @@ class GuestDisks:
         return self._store.overlay()
 
     def merge(self, overlay: DiskOverlay) -> None:
-        """Write the overlay of a paused and drained secondary VM to the volumes and to stable storage. The VM's base
+        """Write the overlay of a drained or ended secondary VM to the volumes and to stable storage. The VM's base
         must be the committed epoch. Discards the primary's uncommitted writes, and admits none until the next begin().
 
         Raises StateError. May be called again, after an error or after hand_over().
@@ -658,7 +678,7 @@ class GuestDisks:
             store.close()
         with self._sizing:
             self._memory.release()
-        self._replica = None
+        self._replica = self.vouched = None
         self._accepting = False
         self.sync_problem = None
 
@@ -703,7 +723,8 @@ class GuestDisks:
                 closing(open_exclusively(self._journal, "the journal of the guest's disks", self.calls))
             )
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
-            store = DiskStore(journal, volumes, undo_file, untouched=untouched, booted=booted)
+            overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
+            store = DiskStore(journal, volumes, undo_file, overlay_file, untouched=untouched, booted=booted)
             undo.pop_all()
         self._volumes = volumes
         return store

@@ -37,6 +37,7 @@ from checkpointd.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import Sentinels, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity, length_of
+from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
@@ -92,6 +93,7 @@ class DiskStore:
         journal: File,
         volumes: Mapping[str, File],
         undo_file: LogFile,
+        overlay_file: LogFile | None = None,
         *,
         untouched: bool,
         booted: bool = False,
@@ -114,6 +116,9 @@ class DiskStore:
         self._admitted = WriteSet()  # of the uncommitted epoch
         self._committed = WriteSet()  # since the last batch
         self.committed = EpochId(0, 0)  # the last epoch that was committed
+        self._advanced = False  # there was a commit or a merge since the last batch; guarded by `_memory`
+        # The overlay of the secondary VM that has vouched since the last commit, which sync() logs. Any thread sets it.
+        self.vouched: DiskOverlay | None = None
         self._batch: Batch | None = None  # being written to the volumes; kept after an error
         self._journalled = False  # `_batch` is durable in the journal, and must not be rewritten there
         self._resync_queued = 0  # bytes that wait to be written to the volumes, including zeros
@@ -144,10 +149,12 @@ class DiskStore:
             self._number = superblock.number  # of the last superblock or batch
             self.synced = superblock.epoch  # the last epoch that changed a disk and is complete on the volumes
             self.time = superblock.time  # s since 1970; when the guest's disks were last known to equal `synced`
+            self.overlay_log = OverlayLog(overlay_file, self.name, superblock.version)
             if superblock.state is not DiskState.UNKNOWN or (booted and not untouched):
                 self._recover(superblock, untouched=untouched, booted=booted)
             elif untouched:
                 self.mismatch = _invalidated(superblock)
+            self.overlay_log.detect_records()
             self.committed = self.synced
             self._committed_time = self.time  # when `committed` was current
 
@@ -216,6 +223,7 @@ class DiskStore:
             self._committed.update(self._admitted)
             self._admitted = WriteSet()
             self.committed, self._committed_time = epoch, self._clock()
+            self._advanced, self.vouched = True, None
 
     def discard_admitted(self) -> None:
         """Drop the uncommitted writes, because the primary will send them again."""
@@ -224,7 +232,8 @@ class DiskStore:
 
     def sync(self, *, final: bool = False) -> EpochId:
         """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage. `final`:
-        record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError.
+        record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError. Also logs the
+        `vouched` overlay, whose errors are only reported in `overlay_log`.
 
         Returns `synced`, which does not advance if no disk has changed.
         """
@@ -236,14 +245,20 @@ class DiskStore:
                 return self.synced
             self._finish_batch()  # if an error has left one
             with self._memory:
-                if self._committed.count or abs(self._committed_time - self.time) > (0 if final else REFRESH):
+                outdated = abs(self._committed_time - self.time) > (0 if final else REFRESH)
+                # Any batch discards the overlay log. Only a later epoch may do so, and it must, even without writes.
+                if self._committed.count or (self._advanced if self.overlay_log.in_use else outdated):
                     epoch = self.committed if self._committed.count else self.synced
                     self._batch = Batch(
                         self._next_number(), epoch, self._committed, self._samples, self._committed_time
                     )
                     self._journalled = False
                     self._committed = WriteSet()
+                self._advanced = False
             self._finish_batch()
+            with self._memory:  # which defers the next commit, and so the VM's rollback
+                writes = self.vouched.take_unlogged() if self.vouched and not self._advanced else WriteSet()
+            self.overlay_log.append(writes, self._volumes, self._clock())
             return self.synced
 
     def read(self, disk: str, offset: int, length: int) -> bytes | None:
@@ -273,7 +288,8 @@ class DiskStore:
             self.sync()
         failpoints.point("disk.before-open")
         with self._files:
-            self.time = self._committed_time
+            self.time, self.vouched = self._committed_time, None
+            self.overlay_log.begin(self._number + 1)  # the next superblock's
             self._write_superblock(DiskState.IN_USE, self.synced)
         failpoints.point("disk.after-open")
         self.discard_admitted()
@@ -284,6 +300,7 @@ class DiskStore:
         with self._files:
             self.state = DiskState.UNKNOWN
             self._closed = True
+            self.overlay_log.close()
             for file in (self._journal, self._log.file, *self._volumes.values()):
                 file.close()
 
@@ -292,6 +309,11 @@ class DiskStore:
     def overlay(self) -> DiskOverlay:
         """Return an empty disk overlay over the committed epoch. Each of its layers fits the journal."""
         return DiskOverlay(self, batch_capacity(self._area))
+
+    @property
+    def overlay_log_full(self) -> bool:
+        """Whether a checkpoint is due. Unlike the overlay, its log also grows if the VM rewrites the same sectors."""
+        return self.vouched is not None and not (self._advanced or self._batch) and self.overlay_log.length > self._area
 
     def geometry(self, disk: str) -> Geometry:
         """Return the size of a disk and the sector size of its volume. Raises KeyError."""
@@ -324,13 +346,28 @@ class DiskStore:
             will_merge(layers)
             failpoints.point("disk.merge-recorded")
         for layer in layers:
-            with self._memory:
-                self._committed.update(layer)
-                self.committed, self._committed_time = self.synced, self._clock()
+            self._commit_layer(layer, self._clock())
             overlay.remove(layer)
             failpoints.point("disk.merge-committed")
             self.sync()
         failpoints.point("disk.merged")
+
+    def merge_log(self, will_merge: Callable[[list[WriteSet]], None]) -> bool:
+        """Like merge(), for the overlay log that an earlier store has left. Returns whether it had any writes."""
+        self._require_state(DiskState.CONSISTENT)
+        with self._files, _errors_of(self.overlay_log.file or self._journal):
+            writes, when = self.overlay_log.read(self.sizes)
+        if found := writes.count > 0:
+            will_merge([writes])
+            self._commit_layer(writes, when)
+            self.sync()
+        return found
+
+    def _commit_layer(self, layer: WriteSet, when: float) -> None:
+        with self._memory:
+            self._committed.update(layer)
+            self.committed, self._committed_time = self.synced, when
+            self._advanced, self.vouched = True, None
 
     # ------------------------------------------------------------ administration
 
@@ -398,6 +435,7 @@ class DiskStore:
                 self._committed.update(self._admitted)
                 self._admitted = WriteSet()
                 self.resume = self._resume_before = point
+                self.vouched = None
             self._sync_volumes()  # samples must not be taken from data that a power failure can still lose
             self._store_resync_state(point, WriteSet())
             self.mismatch = None
@@ -435,6 +473,7 @@ class DiskStore:
             with self._resync_step():
                 self._write_resync_data()
                 failpoints.point("disk.copy-complete")
+                self.overlay_log.begin(self._number + 1)  # the next superblock's
                 self._end_resync(epoch, self._clock())
 
     def roll_back(self) -> bool:
@@ -540,6 +579,7 @@ class DiskStore:
     def _reset_content(self, undo: UndoState) -> None:
         """Reset the description of the volumes' content, before the first superblock of a resync."""
         self.undo, self._log.end = undo, UndoEnd()
+        self.overlay_log.begin(self._number + 1)  # the next superblock's
         self.synced = self.committed = EpochId(0, 0)
         self.time = self._committed_time = 0.0
         self._samples = VolumeFingerprint(dict.fromkeys(self._volumes, ()))
@@ -576,6 +616,7 @@ class DiskStore:
         superblock = Superblock(
             self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), when, self.undo
         )
+        superblock = replace(superblock, version=self.overlay_log.version)
         if self.undo is UndoState.ACTIVE:
             superblock = replace(superblock, undo_end=self._log.end)
         if state is DiskState.INCONSISTENT and self._resume_stored:
@@ -604,6 +645,7 @@ class DiskStore:
         last = _last_batch(self._journal, superblock) if superblock.state is DiskState.CONSISTENT else None
         if last is not None:
             self._number = last.number
+            self.overlay_log.begin(last.number)
         if not untouched:
             self._reset_content(UndoState.ACTIVE if booted else UndoState.NONE)
             self._sync_volumes()  # the guest's last writes are part of the state that a rollback restores
@@ -646,6 +688,7 @@ class DiskStore:
         self._sync_volumes()
         self._samples = self._batch.samples.after(self._batch.writes)
         self.synced, self.time = self._batch.epoch, self._batch.time
+        self.overlay_log.begin(self._batch.number)
         self._batch = None
 
     def _write_ahead(self, batch: Batch) -> None:

@@ -29,7 +29,7 @@ def store_claim(
 
     def claimed(record: Ownership) -> Ownership:
         record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
-        return record.claimed(step.term, step.epoch, boot_id())
+        return record.claimed(step.term, step.epoch, boot_id(), complete=step.complete)
 
     try:
         failpoints.point("secondary.before-claim")

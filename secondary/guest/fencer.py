@@ -202,7 +202,9 @@ class Fencer:
                 )
                 record = replace(record, failover=failover)
             # A primary's term does not change ownership. That waits until its session may overwrite the volumes.
-            return record.failed_over(step.term) if step.owner is Side.LOCAL else record.in_term(step.term)
+            if step.owner is Side.PEER:
+                return record.in_term(step.term)
+            return record.failed_over(step.term, complete=step.complete)
 
         try:
             if step.handover is not None:

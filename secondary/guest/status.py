@@ -86,7 +86,6 @@ class GuestReporter:
         machine, info = self._machine, hello.info if hello else None
         state = self._reported  # read once: another thread changes it
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
-        copy = "secondary-vm" if machine.promotes_vm else "checkpoint"
         idle_ns = detector.idle_for(now) if detector else 0
         reason = self.reason or (primary_stuck(idle_ns) if idle_ns else None)
         return ReplicaStatus(
@@ -107,7 +106,7 @@ class GuestReporter:
             ram_pages=info.ram_pages if info else None,
             last_heartbeat_age_ns=detector.message_age(now) if detector else None,
             stalls=detector.stalls if detector else 0,
-            copy_to_promote=None if over or machine.session.replica_epoch is None else copy,
+            copy_to_promote=None if over or machine.session.replica_epoch is None else machine.session.copy,
             promoted_copy=self._promoted_copy if state is SecondaryState.ACTIVE else None,
         )
 
@@ -126,7 +125,7 @@ class GuestReporter:
         self._promotion = None
         if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
             self._promotion = reason = self._describe_promotion(last_contact)
-            self._promoted_copy = "secondary-vm" if self._machine.session.vouched else "checkpoint"
+            self._promoted_copy = self._machine.session.copy
             log.warning("%s: %s The guest is not protected now.%s", self.label, reason, runbook.advice(state))
         else:
             level = logging.DEBUG if repeated else logging.INFO
@@ -154,7 +153,9 @@ class GuestReporter:
             text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address}."
             return Problem("switched-over", f"{text} {self._machine.reason}")
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
-        if self._machine.session.vouched:
+        if self._machine.session.boots:
+            text += " The secondary VM had ended, so the guest was booted from its disks, with all confirmed writes."
+        elif self._machine.session.vouched:
             text += " The running secondary VM was promoted, so the output since that epoch remains valid."
         elif self._machine.session.vm_lost:
             text += (

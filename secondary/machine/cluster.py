@@ -138,7 +138,7 @@ class ClusterMachine(SecondaryMachine):
                 super()._advance_failover(replace(tick, neighbours_ns=None))
 
     def _enter_peer_lost(self, reason: Problem) -> None:
-        lost = self.session.vm_lost
+        lost = self.session.outdated
         self._enter(SecondaryState.PEER_LOST, problems.checkpoint_outdated(lost) if lost else reason)
 
     def _on_engine_lost(self, event: ev.EngineLostReceived) -> None:
@@ -186,18 +186,20 @@ class ClusterMachine(SecondaryMachine):
         """The claim takes the place of the fence. Store it once every acked epoch is committed and audited."""
         if self.pending:
             self.failover.enter(FailoverStep.FENCE_PENDING)
-        elif (lost := self.session.vm_lost) and not self._forced:
+        elif (lost := self.session.outdated) and not self._forced:
             self.reason = problems.checkpoint_outdated(lost)  # each tick checks again
         else:
             assert self.committed is not None, "a claim requires an acked epoch"
             self.failover.enter(FailoverStep.FENCING)
-            self._emit(ev.StoreClaim(self.term, self.committed, self.next_epoch, self.promotes_vm))
+            merge = self.session.needs_overlay
+            self._emit(ev.StoreClaim(self.term, self.committed, self.next_epoch, merge, complete=not self.defects))
 
     def _on_vm_lost(self, problem: Problem) -> None:
-        self._forced = False  # an earlier override does not cover this
         super()._on_vm_lost(problem)
-        if self.state is SecondaryState.PEER_LOST:
-            self.reason = problems.checkpoint_outdated(problem)
+        if self.session.outdated:
+            self._forced = False  # an earlier override does not cover this
+            if self.state is SecondaryState.PEER_LOST:
+                self.reason = problems.checkpoint_outdated(problem)
 
     def _is_storing_claim(self, term: int) -> bool:
         return term == self.term and self.failover.step is FailoverStep.FENCING

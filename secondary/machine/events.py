@@ -231,13 +231,14 @@ class TermFailed(SecondaryEvent):
 @dataclass(frozen=True, slots=True)
 class GuestStarted(SecondaryEvent):
     domid: int
+    booted: bool = False  # from its disks, because the secondary VM has ended
 
 
 @dataclass(frozen=True, slots=True)
 class StartFailed(SecondaryEvent):
     text: str
     now_ns: int
-    # The secondary VM has ended after its disk overlay was merged, and the replica is closed. No retry can succeed.
+    # The secondary VM has ended, its disk overlay is merged, and the replica is closed. No retry can succeed.
     memory_lost: Problem | None = None
 
 
@@ -294,6 +295,7 @@ class SecondaryVmEnded(SecondaryEvent):
     """The secondary VM can no longer be promoted, and its disk overlay has not been merged."""
 
     text: str
+    has_disks: bool = False  # that overlay is retained, so the guest can boot with every confirmed write
 
 
 # ---------------------------------------------------------------- events in a cluster
@@ -457,6 +459,7 @@ class StoreTerm:
     next_epoch: int
     handover: int | None = None  # the epoch of a HANDOVER. No fence has stored the failover record, so store it too
     secondary_vm: bool = False  # merge the secondary VM's disk overlay before the sync
+    complete: bool = True  # see FailoverRecord.complete
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,6 +470,7 @@ class StoreClaim:
     epoch: int
     next_epoch: int
     secondary_vm: bool = False  # as in StoreTerm
+    complete: bool = True  # as in StoreTerm
 
 
 @dataclass(frozen=True, slots=True)
@@ -479,7 +483,7 @@ class StoreOverride:
 @dataclass(frozen=True, slots=True)
 class StartGuest:
     epoch: int  # for the log
-    secondary_vm: bool = False  # promote the secondary VM whose base is `epoch`, instead of that checkpoint
+    secondary_vm: bool = False  # promote the secondary VM whose base is `epoch`, or boot its disks if it has ended
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,8 @@ class SecondaryMachine(MachineState):
 
     1. *An ack is a promise.* SendAck is issued only for a complete, verified part with memory reserved for its commit.
        No guest is started before every acked epoch is committed. *So is a vouch* (COLO): from SendVouch until the next
-       ack, the secondary VM is promoted in place of its base. If it ends, promoting the base needs an override.
+       ack, the secondary VM is promoted in place of its base. If it ends, the guest boots from the VM's disks.
+       Without disks, promoting the base needs an override.
     2. *Complete epochs.* Only an epoch that this process has committed is promoted. (The restorer completes an
        interrupted failover only if the failover record proves that the Xen domain has the last acked epoch.)
     4. *One running guest.* Each failover step is issued only after the previous one has succeeded. During a fence, a
@@ -140,8 +141,9 @@ class SecondaryMachine(MachineState):
                 if self.may_vouch and base == self.committed and not self.pending:
                     self.session.vouched = True
                     self._emit(ev.SendVouch(base, output_epoch, count))
-            case ev.SecondaryVmEnded(text) if self.promotes_vm:
-                self._on_vm_lost(problems.secondary_vm_lost(self.committed, text))
+            case ev.SecondaryVmEnded(text, has_disks) if self.promotes_vm:
+                self.session.boots = has_disks
+                self._on_vm_lost(problems.secondary_vm_lost(self.committed, text, boots=has_disks))
             case ev.EpochAborted():
                 self.deferred = [each for each in self.deferred if not isinstance(each, ev.PartComplete)]
             case ev.CommitDone():
@@ -192,7 +194,8 @@ class SecondaryMachine(MachineState):
                     self.session.clear_replica()
                     self.failover.enter(FailoverStep.RESUMED)
                 self._fail(memory_lost or problems.promotion_failed("starting the guest", error), now_ns)
-            case ev.GuestStarted(domid) if self.state is SecondaryState.PROMOTING:
+            case ev.GuestStarted(domid, booted) if self.state is SecondaryState.PROMOTING:
+                self.session.boots = booted
                 self._on_guest_started(domid)
             case ev.GuestPolled() if self.state in PROMOTED:
                 self._on_guest_polled(event)
@@ -727,7 +730,7 @@ class SecondaryMachine(MachineState):
         failover.defects_at_attempt = self.defects
         self._enter(SecondaryState.FENCING, self.reason)
         if self.defects or ahead_ns:
-            failover.override_reason = problems.override_required(epoch, self.suspect, self.session.vm_lost, ahead_ns)
+            failover.override_reason = problems.override_required(epoch, self.suspect, self.session.outdated, ahead_ns)
             self._emit(ev.RequireOverride(failover.attempt, ahead_ns, self.defects))
         else:
             failover.override_reason = None
@@ -797,12 +800,14 @@ class SecondaryMachine(MachineState):
         self._enter(SecondaryState.PROMOTING, self.reason)
         if step is FailoverStep.FENCED:
             handover = self.committed if self.handover else None
-            self._emit(ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch, handover, self.promotes_vm))
+            complete = self.handover or not (self.defects or self.peer.ahead_ns or self.peer.released)
+            merge = self.session.needs_overlay
+            self._emit(ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch, handover, merge, complete))
         elif step is FailoverStep.RESUMED:
             self._emit(ev.ResumeFailover())
         else:
             assert self.committed is not None, "fencing requires a committed epoch"
-            self._emit(ev.StartGuest(self.committed, self.promotes_vm))
+            self._emit(ev.StartGuest(self.committed, self.session.needs_overlay))
 
     def _on_failover_term_stored(self, term: int) -> None:
         if self.state is SecondaryState.PROMOTING and self.failover.step is FailoverStep.FENCED:

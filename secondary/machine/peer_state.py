@@ -46,6 +46,7 @@ class PeerState:
         self.host_reported_lost = False
         self.unreachable_ns = 0  # at the last tick; 0: within the peer timeout, or a message has arrived since
         self.last_contact_ns = 0  # as of the last tick
+        self.released = False  # the supervisor has released output that the replica's epoch does not include
         self._restart_ns = engine_restart_ns
         self._lost_ns = 0  # when an engine was last lost
         self._ran_until_ns = 0  # the guest is known to have run until then
@@ -96,7 +97,7 @@ class PeerState:
         if not self.engine_lost:
             self.on_engine_detached(now_ns)
         if released:
-            self._ran_until_ns = now_ns
+            self._ran_until_ns, self.released = now_ns, True
         self.engine = EngineStatus.REPORTED_LOST
         self.guest = OldGuestStatus.RUNNING if released else OldGuestStatus.STALLED
 
@@ -136,6 +137,7 @@ class PeerState:
         # In the states after ENGINE_LOST, the loss shows only in that no message has arrived since.
         lost = self.engine_lost or self._lost_ns > self.last_contact_ns
         self._outdated_ns = self._lost_ns if lost else None
+        self.released &= lost
 
     def assume_running(self, neighbours_ns: int) -> None:
         """Assume that the guest runs, because another guest's engine on its host was reachable at `neighbours_ns`."""

@@ -188,11 +188,12 @@ def replica_suspect(epoch: int | None, cause: Problem) -> Problem:
     return Problem("replica-suspect", text, _FORCE_IF_LOST)
 
 
-def secondary_vm_lost(epoch: int | None, cause: str) -> Problem:
+def secondary_vm_lost(epoch: int | None, cause: str, *, boots: bool = False) -> Problem:
+    effect = "a failover boots the guest from its disks" if boots else "automatic failover is disabled"
     return Problem(
         "secondary-vm-lost",
         f"The secondary VM has ended after it had vouched for output: {sentence(cause)} Clients may have received "
-        f"output that epoch {epoch} does not include, so automatic failover is disabled until the next checkpoint.",
+        f"output that epoch {epoch} does not include, so {effect} until the next checkpoint.",
     )
 
 
@@ -209,10 +210,10 @@ def checkpoint_outdated(lost: Problem) -> Problem:
 def vm_lost_in_promotion(cause: str) -> Problem:
     return Problem(
         "failover-epoch-lost",
-        f"The secondary VM has ended during its promotion: {sentence(cause)} The guest's memory is lost. Its disks on "
+        f"The secondary VM cannot be promoted: {sentence(cause)} The guest's memory is lost. Its disks on "
         "this host have all confirmed writes.",
-        "Boot the guest on this host; the secondary detects it within 10 s. See `checkpointd runbook "
-        "failover-epoch-lost`.",
+        "In a cluster, the agent boots the guest. Otherwise boot it on this host; the secondary detects it within "
+        "10 s. See `checkpointd runbook failover-epoch-lost`.",
     )
 
 

@@ -94,18 +94,34 @@ class SessionState:
     delayed_replies: dict[type[Instruction], Instruction] | None = None
     # The guest has shut down cleanly, and its last writes may not be on the volumes yet. INVALIDATED waits for them.
     disks_unflushed: bool = False
-    # COLO. Both apply to the secondary VM whose base is `committed`, and end with the next ack or with the replica.
+    # COLO. These apply to the secondary VM whose base is `committed`, and end with the next ack or with the replica.
     vouched: bool = False  # output that only this VM has produced may have been released
     vm_lost: Problem | None = None  # in place of `vouched`, once the VM has ended
+    boots: bool = False  # the VM has ended, and a failover boots the guest from the VM's disks
 
     @property
     def replica_epoch(self) -> int | None:
         """The epoch that a failover would start. An acked epoch counts, because it is always committed first."""
         return self.pending[-1] if self.pending else self.committed
 
+    @property
+    def copy(self) -> str:
+        """What a failover starts the guest from: see ReplicaStatus.copy_to_promote."""
+        return "disks" if self.boots else "secondary-vm" if self.vouched else "checkpoint"
+
+    @property
+    def needs_overlay(self) -> bool:
+        """Whether a failover has to merge the secondary VM's disk overlay, and must not start the checkpoint."""
+        return self.vouched or self.boots
+
+    @property
+    def outdated(self) -> Problem | None:
+        """Why no copy here reflects all released output: the secondary VM has ended, and has left no disks."""
+        return None if self.boots else self.vm_lost
+
     def supersede_vm(self) -> None:
         """Record that no released output depends on the secondary VM any more."""
-        self.vouched, self.vm_lost = False, None
+        self.vouched, self.vm_lost, self.boots = False, None, False
 
     def clear_replica(self) -> None:
         self.committed = None
@@ -200,19 +216,19 @@ class MachineState:
     @property
     def defects(self) -> tuple[Problem, ...]:
         """Why the replica may be corrupt or older than released output, so that only an operator may promote it."""
-        return tuple(each for each in (self.suspect, self.session.vm_lost) if each)
+        return tuple(each for each in (self.suspect, self.session.outdated) if each)
 
     @property
     def may_vouch(self) -> bool:
         """Whether a secondary VM may vouch. A vouch is a promise like an ack, so it stops wherever acks do, and as soon
         as a failover is considered.
         """
-        healthy = self.state is SecondaryState.STANDBY and self.accepts_epochs and not self.defects
-        return healthy and not (self.muted or self.storing_term or self.handover)
+        healthy = self.state is SecondaryState.STANDBY and self.accepts_epochs and not self.suspect
+        return healthy and not (self.muted or self.storing_term or self.handover or self.session.vm_lost)
 
     @property
     def promotes_vm(self) -> bool:
-        """Whether the copy to promote is the secondary VM. Otherwise it is the last checkpoint."""
+        """Whether the copy to promote is the secondary VM. See SessionState.copy."""
         return self.session.vouched and self.state not in PROMOTED
 
     @property

@@ -15,10 +15,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.cluster_record import Cause
 from checkpointd.ha.ownership import FailoverPhase, Side
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.native import DIGEST_SIZE, DigestKey
-from checkpointd.secondary.colo.instance import VmEndedError, VmInstance
+from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
 from checkpointd.secondary.machine.events import (
     CommitDone,
     CommitFailed,
@@ -29,7 +30,7 @@ from checkpointd.secondary.machine.events import (
     SecondaryVmEnded,
     StartFailed,
 )
-from checkpointd.secondary.machine.problems import vm_lost_in_promotion
+from checkpointd.secondary.machine.problems import sentence, vm_lost_in_promotion
 from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, UNCHANGED, WRITES
 from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
@@ -103,7 +104,7 @@ class ReplicaWorker:
         self._committed: GuestDescription | None = None  # of the replica's epoch
         self._replica: Replica | None = None  # created for the first part
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
-        self._vm_lost: Problem | None = None  # it has ended after the term of its promotion was stored
+        self._vm_lost: Problem | None = None  # it has ended, and the term of its promotion is stored
         self.nbytes = 0  # size of the image at the last commit; readable from any thread
 
     # ------------------------------------------------------------ thread-safe
@@ -261,6 +262,11 @@ class ReplicaWorker:
         self._vm = VmInstance(self._uuid, vm, overlay, self._replica)
         return self._vm
 
+    def _require_vm(self) -> VmInstance:
+        if self._vm is None:
+            raise VmEndedError("it has been destroyed")
+        return self._vm
+
     def _close_vm(self) -> None:
         if self._vm is not None:
             self._vm.close()
@@ -320,15 +326,17 @@ class ReplicaWorker:
         return None
 
     def flush_vm_disks(self) -> Problem | SecondaryVmEnded | None:
-        """Like flush_disks(), but first stop the secondary VM and merge its disk overlay. Unless the result is
-        SecondaryVmEnded, the volumes may no longer belong to the checkpoint.
+        """Like flush_disks(), but first stop the secondary VM and merge its disk overlay, even if the VM has ended.
+        Returns SecondaryVmEnded if it has ended and left no overlay.
         """
-        if self._vm is None:
-            return SecondaryVmEnded("it has been destroyed")
         try:
-            self._vm.merge(self.disks.merge)
-        except VmEndedError as error:
-            return SecondaryVmEnded(str(error))
+            try:
+                self._require_vm().merge(self.disks.merge)
+            except VmEndedError as error:
+                if (overlay := self.disks.vouched) is None:
+                    return SecondaryVmEnded(str(error))
+                self._close_vm()  # which ends the writes that were in flight
+                self.disks.merge(overlay)
         except CheckpointdError as error:
             return Problem("disk-flush-failed", f"Cannot write the secondary VM's changes to the volumes. {error}")
         return self.flush_disks(merged=True)
@@ -345,9 +353,7 @@ class ReplicaWorker:
             else:
                 started = self._start_checkpoint(info, self._replica, paused=paused)
         except VmEndedError as error:
-            self._vm_lost = vm_lost_in_promotion(str(error))
-            self._close_replica(remove=True)  # its epoch is older than the volumes
-            return StartFailed(str(self._vm_lost), self._clock(), memory_lost=self._vm_lost)
+            return self._boot(info, str(error), paused=paused)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:
@@ -374,13 +380,35 @@ class ReplicaWorker:
 
     def _promote_vm(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
         """Write no manifest: a later process would start the image, which is older than released output."""
-        assert self._vm is not None, "the copy to promote is closed only with the replica"
         self.disks.hand_over()
         failpoints.point("secondary.before-start")
-        started = self._vm.promote(info, paused=paused)
+        started = self._require_vm().promote(info, paused=paused)
         failpoints.point("secondary.after-start")
         self._export()  # the VM has its own memory, so it need not wait for this
         return started
+
+    def _boot(self, info: DomainInfo, cause: str, *, paused: bool) -> GuestStarted | StartFailed:
+        """Boot the guest from the disks of a secondary VM that has ended for this `cause`. There is only one attempt,
+        because an operator or the agent may boot the guest after a failure.
+        """
+        try:
+            self._close_vm()
+            self._restorer.purge(self._uuid)  # the warm domain has replaced the VM
+            self._close_replica(remove=True)  # its epoch is older than the volumes
+            stored = self._failover_log.records.load(self._uuid).cluster
+            # After a swap the agent decides: it relinquishes the guest if the former owner still has its memory.
+            if not paused and (stored is None or stored.record.cause is Cause.FORCED):
+                log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
+                if stored:  # the start gate refuses a guest that can still be relinquished
+                    self._failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
+                failpoints.point("secondary.before-boot")
+                return GuestStarted(self._restorer.boot(info), booted=True)
+        except (CheckpointdError, OSError) as error:
+            cause = f"{sentence(cause)} Booting the guest has failed: {error}"
+        except Exception:  # noqa: BLE001 - logged
+            log_bug(self._uuid)
+        self._vm_lost = vm_lost_in_promotion(cause)
+        return StartFailed(str(self._vm_lost), self._clock(), memory_lost=self._vm_lost)
 
     def resume(self, *, paused: bool) -> GuestStarted | StartFailed:
         """Complete an interrupted failover, if the last acked epoch is certain to be intact."""

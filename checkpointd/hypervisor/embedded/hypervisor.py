@@ -99,6 +99,10 @@ class EmbeddedRestorer:
         self._vm = EmbeddedSecondaryVm(info, overlay, self._hypervisor.namespace, self._failover_log)
         return self._vm
 
+    def boot(self, info: DomainInfo) -> int:
+        self._hypervisor.boot(info, self._failover_log.records.state_dir)
+        return self._hypervisor.find(uuid=info.uuid).domid
+
     def resume(self, left: FailoverRecord) -> int:
         """Return the domid of the guest that an earlier secondary process has started. A domain with its UUID must be
         that guest, because a host process that was never started exits with its creator.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +15,10 @@ from checkpointd.cluster.commands.client import ClusterClient
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon import history
+from checkpointd.daemon.paths import RUN_VARIABLE
 from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.proc import with_environment
 from tests.support.processes import stop_process, until
 
 OPTIONS = ("--mode", "colo", "--interval", "500ms")  # a long interval, so that a busy machine causes no fallback
@@ -48,6 +50,7 @@ def freeze_after_vouch(owner: ClusterHost, standby: ClusterHost, client: KvClien
     (primary,) = owner.rig.entries("primary")
     while True:
         value = int(client.incr("counter").value)
+        assert not client.save("counter").error
         stop_process(primary.pid)
         if (replica := replica_on(standby)).get("copy_to_promote") == "secondary-vm":
             return value, replica["committed_epoch"]
@@ -86,3 +89,32 @@ def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(m
 
         modes = [(each.state, each.code) for each in history.read(state_dir) if each.state in history.COLO_STATES]
         assert (modes[0], modes[-1][0]) == (("colo", None), "remus")
+
+
+@pytest.mark.slow
+def test_colo_guest_after_loss_of_both_vms_boots_with_its_writes_without_a_command(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "5s")
+    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+    with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), ("alpha", "beta"), members=1) as rig:
+        alpha, beta = rig.hosts.values()
+        info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
+        alpha.run("protect", "web", "--standby", "beta", *OPTIONS)
+        with (
+            ClusterClient(Membership.require(beta.rig.directory / "state")) as cluster,
+            closing(UdpTransport(str(info.config["address"]))) as transport,
+        ):
+            client = KvClient(transport, "client", timeout=COMMAND_LIMIT)
+            await_colo(cluster, "alpha")
+            value, _ = freeze_after_vouch(alpha, beta, client)
+            for pid in with_environment(f"{RUN_VARIABLE}={beta.rig.run_dir}"):
+                with suppress(OSError):  # another process has exited meanwhile
+                    if b"secondary_host" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                        os.kill(pid, signal.SIGKILL)
+            alpha.power_off()
+            until(lambda: replica_on(beta).get("state") in ("failed", "active"), "the swap", COMMAND_LIMIT)
+            assert replica_on(beta).get("promoted_copy") != "secondary-vm"
+            alpha.power_on()
+            assert await_colo(cluster, "beta") == "alpha"
+            assert int(client.get("counter").value) == value

@@ -12,11 +12,13 @@ import pytest
 
 from checkpointd.admin import daemons, ownership_commands
 from checkpointd.ha.failover_log import lost
+from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.net.packets import Datagram
+from checkpointd.secondary.disk import files
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
 SIZE = 1 << 20
 GUEST = replace(INFO, disks={"xvda": SIZE})
 VM_DOMID = 99
+BOOTED_DOMID = 100
 SECTOR = 4096
 State = m.SecondaryVmState
 
@@ -179,7 +182,7 @@ class Pair:
             patch.setattr(daemons, "find", lambda *_: (service, service.status().domains[0]))
             patch.setattr(ownership_commands, "send_command", lambda *_, guest: service.failover(guest))
             report = ownership_commands.failover(self.lab.directory, self.lab.directory, INFO.uuid, None)
-        assert "all later changes are LOST" in report.data
+        assert "with all confirmed writes" in report.data
         return self.secondary.wait_state(SecondaryState.ACTIVE)
 
     @property
@@ -205,6 +208,7 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtur
 
     monkeypatch.setattr(EmbeddedRestorer, "secondary_vm", secondary_vm)
     monkeypatch.setattr(EmbeddedRestorer, "resume", resume)
+    monkeypatch.setattr(EmbeddedRestorer, "boot", lambda *_: BOOTED_DOMID)
     (tmp_path / "xvda").write_bytes(bytes(SIZE))
     with lab_in(tmp_path) as lab:
         lab.restart_secondary(
@@ -304,27 +308,58 @@ def test_vm_ending_after_vouch_is_reported_until_next_ack(pair: Pair) -> None:
     pair.vouch()
 
 
-def test_failover_after_vm_has_ended_fences_nothing_and_needs_force(pair: Pair) -> None:
+@pytest.mark.parametrize("step", ["timeout", "drain", "promote"])
+def test_vm_ending_before_any_failover_step_boots_guest_with_its_writes(pair: Pair, step: str) -> None:
+    pair.vouch()
+    pair.vm.before[step] = pair.vm.crash
+    if step == "timeout":
+        pair.vm.crash()
+        until(lambda: "close" in pair.vm.calls, "the destruction of the VM")
+    status = pair.fail_over()
+    assert "fence" in pair.secondary.fence.calls
+    assert f"domain {BOOTED_DOMID}" in status["reason"]["message"]
+    assert (status["promoted_copy"], pair.disk, pair.checkpoint_started) == ("disks", b"confirmed", False)
+
+
+def test_forced_failover_after_vm_has_ended_boots_guest_with_its_writes(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pair.secondary.fence, "fence", lambda _: FenceResult(False, "no reply"))
+    pair.vouch()
+    pair.fail_over(SecondaryState.FAILED)
+    pair.vm.crash()
+    until(lambda: pair.secondary.domain()["copy_to_promote"] == "disks", "the end of the VM")
+    failpoints.arm("disk.merge-committed=fail")
+    assert (pair.force()["promoted_copy"], pair.disk, pair.checkpoint_started) == ("disks", b"confirmed", False)
+
+
+def test_vouched_write_reaches_storage_without_checkpoint_or_failover(pair: Pair) -> None:
+    pair.vouch()
+    (log,) = pair.lab.directory.rglob("*.overlay")
+    until(lambda: b"confirmed" in log.read_bytes(), "the record")
+    assert pair.disk == b""
+
+
+def test_full_state_directory_ends_vouching_and_keeps_copy_to_promote(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files, "RESERVE", 1 << 62)
+    pair.vouch()
+    pair.wait_report(state=State.FAILED, lost=False)
+    assert "No space left" in pair.secondary.domain()["secondary_vm"]["problem"]["message"]
+    assert (pair.fail_over()["promoted_copy"], pair.disk) == ("secondary-vm", b"confirmed")
+
+
+@pytest.mark.parametrize("pair", [{"promote_paused": True}], indirect=True)
+def test_vm_ending_with_promote_paused_boots_nothing(pair: Pair) -> None:
     pair.vouch()
     pair.vm.crash()
-    pair.wait_report(lost=True)
-    pair.fail_over(SecondaryState.FAILED)
-    assert (pair.secondary.fence.calls, pair.checkpoint_started) == (["probe"], False)
-    assert "Later changes are lost" in pair.force()["reason"]["message"]
-    assert (pair.disk, pair.checkpoint_started) == (b"", True)
+    assert pair.fail_over(SecondaryState.FAILED)["reason"]["code"] == "failover-epoch-lost"
+    assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
 
 
-def test_vm_ending_between_fence_and_merge_needs_force(pair: Pair) -> None:
-    pair.vouch()
-    pair.vm.before["drain"] = pair.vm.crash
-    pair.fail_over(SecondaryState.FAILED)
-    until(lambda: pair.secondary.domain()["reason"]["code"] == "secondary-vm-lost", "the request for an override")
-    assert not pair.checkpoint_started
-    pair.force()
-    assert (pair.disk, pair.checkpoint_started) == (b"", True)
-
-
-def test_vm_ending_after_merge_never_starts_checkpoint(pair: Pair) -> None:
+def test_vm_ending_after_merge_never_starts_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(EmbeddedRestorer, "boot", lambda *_: fail())
     pair.vouch()
     pair.vm.before["promote"] = pair.vm.crash
     status = pair.fail_over(SecondaryState.FAILED)

@@ -36,7 +36,7 @@ from tests.support.chaos.kill_plans import (
     Victims,
     during_failover,
 )
-from tests.support.chaos.kills import ENGINE_RESTART, SETTLED, EpochScenario, FailoverScenario, Report, Scenario
+from tests.support.chaos.kills import ENGINE_RESTART, EpochScenario, FailoverScenario, Report, Scenario
 from tests.support.oracles.kv_history import read_input_logs
 from tests.support.processes import TIMEOUT, WaitTimeoutError, send_signal, state_of, until
 from tests.support.rigs.fork_server import ForkServer
@@ -175,13 +175,6 @@ class ColoInstallation(Installation):
         inputs = [data for _, run in read_input_logs(self.logs()[:1]) for data in run.values()]
         return sum(b" random " in data for data in inputs)
 
-    def reason(self) -> str:
-        """Return the code of the reason for the secondary's state."""
-        return str((self.secondary_status().get("reason") or {}).get("code"))
-
-    def awaits_override(self) -> bool:
-        return self.reason() == "secondary-vm-lost" and self.secondary_status().get("state") in ("fencing", "failed")
-
     def close(self) -> list[str]:
         self.clients.close()
         self.rig.kill_daemons()
@@ -203,7 +196,9 @@ class _ColoScenario(Scenario):
         # Background steps would pass the host's failpoints before the clients start.
         program = "kv" if faults.get(HOST) or self.plan.seed % 2 else "kv:64@10"
         on.start_guest("--program", program, faults=faults.get(HOST, ""))
-        on.start_secondary(faults=faults.get(SECONDARY) or faults.get(VM, ""))
+        # The clients have to stop before a boot, which loses the values that they have not saved.
+        rules = faults.get(SECONDARY) or faults.get(VM), "secondary.before-boot=stop"
+        on.start_secondary(faults=",".join(filter(None, rules)))
         on.start_primary(faults=faults.get(PRIMARY, "")).state("protected")
         until(lambda: on.colo_status().get("mode") == "colo", "COLO mode")
         assert on.info is not None
@@ -226,28 +221,18 @@ class _ColoScenario(Scenario):
         super().expect_running(namespace)
 
     def expect_failover_without_vm(self) -> None:
-        """Check the failover after the VM's death. Without an override, it must lose nothing."""
-        on = self.on
-        until(lambda: on.secondary_status().get("state") == "active" or on.awaits_override(), "a decision")
-        if on.awaits_override():
-            self._expect_override()
-        else:
+        """Check the failover after the VM's death. If that was the copy to promote, the guest boots from its disks."""
+        on, secondary = self.on, self.on.process_of(SECONDARY)
+        until(lambda: state_of(secondary.pid) == "T" or reported(secondary, "active"), "a decision")
+        if state_of(secondary.pid) != "T":
             self.expect_failover()
-
-    def _expect_override(self) -> None:
-        """Check that the checkpoint is promoted only by force, because the VM has ended as the copy to promote."""
-        on = self.on
-        self.report.vm_was_copy = True
-        self.check(on.clients.no_replies_for(SETTLED / 2), "a guest has replied without an override")
-        self.check(not on.hypervisor("secondary").domains(), "the checkpoint was promoted without an override")
+            return
+        self.report.vm_was_copy = self.report.failed_over = True
         self.report.violations += on.clients.abort() + on.prove_replies()
         self.report.replies = len(on.clients.seen)
-        assert on.info is not None
-        self.report.violations += check_exit(on.rig.start("failover", "failover", on.info.uuid, "--force"), 0)
-        # Each retry of the failover sends two notifications, and those beyond net.unix.max_dgram_qlen are dropped.
-        until(lambda: on.secondary_status().get("state") == "active", "the failover after the override")
-        self.report.failed_over = True
-        self.report.violations += on.prove_guest("secondary")  # the operator has accepted the loss of later writes
+        resume(secondary.pid)
+        until(lambda: on.secondary_status().get("promoted_copy") == "disks", "the boot")
+        self.report.violations += on.clients.booted()
 
 
 class _SteadyScenario(_ColoScenario, EpochScenario):
@@ -346,11 +331,8 @@ class _PromotionScenario(_ColoScenario, FailoverScenario):
             resume(pid)
         if plan.victims == SECONDARY_ONLY:
             self._after_restart()
-        elif plan.point in BEFORE_MERGE:
-            self.expect_failover_without_vm()
         else:
-            until(lambda: on.reason() == "failover-epoch-lost", "the report that the guest's memory is lost")
-            self.expect_lost()
+            self.expect_failover_without_vm()
 
     def surviving_disk(self) -> str:
         """After the merge, the secondary's disk must have every saved value, although no guest has run on it."""

@@ -8,6 +8,8 @@ guaranteed.
 
 Whenever the store recovers an interrupted resync, the scenario checks the resume point against the volumes, and rolls
 back a clone of the files to check the undo log.
+
+A ColoPowerCutScenario does the same for the overlay log.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ SECTOR = 512  # bytes; a power cut leaves each sector old or new
 DISKS = {"xvda": 16 * SECTOR, "xvdb": 8 * SECTOR}
 JOURNAL = "journal"
 UNDO = "undo"
+OVERLAY = "overlay"
 # Most epochs fit a journal area, and most resyncs fit the undo log, but not all.
 SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, **DISKS}
 # The model's regions, for resume points, are sectors: (disk, offset).
@@ -156,7 +159,7 @@ class LoggedFile:
         self.read, self.close = file.read, file.close
         self._file, self._log = file, log
         # What the next sync covers: the last write, or the writes of an earlier process.
-        self._kind = {JOURNAL: "left", UNDO: "undo"}.get(name, "volume")
+        self._kind = {JOURNAL: "left", UNDO: "undo", OVERLAY: OVERLAY}.get(name, "volume")
         self.limit = file.size  # of the undo log
 
     def clear(self) -> None:
@@ -574,3 +577,135 @@ class PowerCutScenario:
         data = struct.pack("<Q", self._stamp) * (length // 8) if self.rng.random() < 0.8 else None
         disks[disk][offset : offset + length] = data or bytes(length)
         return Write(disk, offset, length, data)
+
+
+class ColoPowerCutScenario:
+    """One guest's disks in COLO mode. After each power cut or kill, a boot from a clone of the files must find the last
+    state that was confirmed before a completed sync, or a later one. Checkpoints and vouches confirm states.
+    """
+
+    def __init__(self, seed: int, *, errors: float = 0.0, skip_sync: str = "") -> None:
+        self.rng = Random(seed)
+        self.errors, self.skip_sync = errors, skip_sync
+        self.merged: Counter[DiskState] = Counter()  # how often a boot from each state has needed the overlay log
+        self._epoch = EpochId(1, 1)
+
+    def play(self, runs: int = RUNS) -> None:
+        """Simulate several runs, each ending with a power cut or a kill. Raises DiskGuaranteeError."""
+        sizes = {JOURNAL: AREAS + 2 * 8 * BLOCK, UNDO: 16 * BLOCK, OVERLAY: 24 * BLOCK, **DISKS}
+        contents = {name: bytearray(size) for name, size in sizes.items()}
+        self.log = Log(self.rng)
+        first, _ = self._open(contents, self.log)
+        first.begin_resync()
+        first.finish_resync(self._epoch)
+        # The states that a boot may find, oldest first, each with the number of actions before its confirmation.
+        self._confirmed = [(0, {disk: contents[disk] for disk in DISKS})]
+        for _ in range(runs):
+            begin = len(self.log.actions)
+            self._durable = [(begin, 0)]  # from so many actions on, no state before this index
+            self._run(self.log.cut(contents, begin, kept=1.0))
+            end = len(self.log.actions)
+            for at in range(begin, end + 1):
+                if at == end or self.log.actions[at].data is None:  # most can be lost just before a sync
+                    self._check_boot(self.log.cut(contents, at, self.rng.choice((0.0, 0.5, 0.9))), self._allowed(at))
+            at = self.rng.choice((end, self.rng.randint(begin, end)))
+            self._confirmed = [(0, state) for state in self._allowed(at)]
+            if self.rng.random() < KILLS:
+                self.log.kill(at)
+            else:
+                contents, self.log = self.log.cut(contents, at, self.rng.choice((0.0, 0.5, 0.9))), Log(self.rng)
+
+    def _allowed(self, at: int) -> list[Contents]:
+        """Return the states that a boot may find after the first `at` actions."""
+        least = max(index for since, index in self._durable if since <= at)
+        return [state for since, state in self._confirmed[least:] if since <= at]
+
+    def _open(self, contents: Contents, log: Log) -> tuple[DiskStore, dict[str, LoggedFile]]:
+        files = {name: LoggedFile(name, file, log) for name, file in in_memory(contents).items()}
+        volumes = {disk: files[disk] for disk in DISKS}
+        return DiskStore(files[JOURNAL], volumes, files[UNDO], files[OVERLAY], untouched=True), volumes
+
+    def _check_boot(self, contents: Contents, allowed: list[Contents]) -> None:
+        store, volumes = self._open(contents, Log(self.rng))
+        state = store.state
+        if state is DiskState.INCONSISTENT and not store.roll_back():
+            raise DiskGuaranteeError(f"no rollback: {store.undo_lost}")
+        self.merged[state] += store.merge_log(lambda _: None)
+        found = {disk: bytearray(volume.read(0, volume.size)) for disk, volume in volumes.items()}
+        if found not in allowed:
+            raise DiskGuaranteeError("the disks miss confirmed writes, or have those of an obsolete secondary VM")
+
+    def _run(self, contents: Contents) -> None:
+        self.log.errors, self.log.skip_sync = 0.0, self.skip_sync
+        store = self.store = self._open(contents, self.log)[0]
+        if store.state is DiskState.INCONSISTENT:
+            store.roll_back()
+        self._overlay = store.overlay()
+        self._base = {disk: store.read_committed(disk, 0, size) for disk, size in DISKS.items()}
+        self._vm: Contents | None = None  # its disks; None: this run has no checkpoint yet
+        self.log.errors = self.errors
+        for _ in range(self.rng.choice((0, 3, 12))):
+            with suppress(DiskFailedError):
+                self.rng.choices((self._checkpoint, self._vouch, self._sync), (2, 4, 4))[0]()
+        with suppress(DiskFailedError):
+            self.rng.choice((self._sync, self._resync, self._fail_over))()
+
+    def _write(self, disks: Contents, count: int) -> tuple[Contents, list[Write]]:
+        """Return the disks after some random writes, and those writes."""
+        disks, writes = {disk: bytearray(content) for disk, content in disks.items()}, []
+        for disk in self.rng.choices([*DISKS], k=count):
+            length = self.rng.randint(1, 4) * SECTOR
+            offset = self.rng.randrange(0, DISKS[disk] - length + 1, SECTOR)
+            data = self.rng.randbytes(length) if self.rng.random() < 0.8 else None
+            disks[disk][offset : offset + length] = data or bytes(length)
+            writes.append(Write(disk, offset, length, data))
+        return disks, writes
+
+    def _checkpoint(self) -> None:
+        """The primary VM has written other data than the secondary VM, or none. Epoch numbers may repeat."""
+        self._base, writes = self._write(self._base, self.rng.choice((0, 2)))
+        self._epoch = EpochId(1, self._epoch.number + self.rng.randrange(2))
+        self.store.admit(WriteSet(writes))
+        self.store.commit(self._epoch)
+        self._confirmed.append((len(self.log.actions), self._base))
+        self._overlay.write("xvda", 0, SECTOR, self.rng.randbytes(SECTOR))  # the obsolete VM runs until its rollback
+        self._vm = self._base
+
+    def _vouch(self) -> None:
+        if self._vm is None:
+            return
+        if self._vm is self._base:
+            self._overlay.drop()
+        self._vm, writes = self._write(self._vm, self.rng.randrange(4))
+        for disk, offset, length, data in writes:
+            self._overlay.write(disk, offset, length, None if data is None else bytes(data))
+        self.store.vouched = self._overlay
+        self._confirmed.append((len(self.log.actions), self._vm))
+
+    def _sync(self) -> None:
+        self.store.sync(final=self.rng.random() < 0.2)
+        if self._vm is not None and not self.store.overlay_log.error:
+            self._now_durable()
+
+    def _resync(self) -> None:
+        self.log.errors = 0.0  # an error abandons the undo log, which PowerCutScenario covers
+        disks, writes = self._write(self._base, 2)
+        self.store.begin_resync()
+        self.store.queue_resync(WriteSet(writes))
+        self.store.sync()
+        if self.rng.random() < 0.5:
+            self._confirmed.append((len(self.log.actions), disks))
+            self.store.finish_resync(self._epoch)
+            self._now_durable()
+
+    def _fail_over(self) -> None:
+        if self._vm is None:
+            self.store.merge_log(lambda _: None)
+        elif self._vm is not self._base:
+            self._overlay.close()  # the VM has ended
+            self.store.merge(self._overlay, lambda _: None)
+            self._now_durable()
+        self.store.hand_over()
+
+    def _now_durable(self) -> None:
+        self._durable.append((len(self.log.actions), len(self._confirmed) - 1))

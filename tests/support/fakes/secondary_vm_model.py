@@ -24,9 +24,15 @@ class VmModel:
     """
 
     def __init__(
-        self, replica: SecondaryMachine, feed: Callable[[ev.SecondaryEvent], None], reached: Counter[str]
+        self,
+        replica: SecondaryMachine,
+        feed: Callable[[ev.SecondaryEvent], None],
+        reached: Counter[str],
+        *,
+        disks: bool,
     ) -> None:
         """`feed` passes an event to `replica`. `reached` counts the outcomes of promotions."""
+        self.disks = disks  # the guest has any
         self.replica = replica
         self.machine = colo.SecondaryVmMachine(replica)
         self.jobs: list[colo.VmInstruction] = []
@@ -35,9 +41,10 @@ class VmModel:
         self.comparing = False
         self.acked: int | None = None  # the last acked epoch
         self.exposed = False  # output may have been released that `acked` does not cover, and only this VM has produced
-        self.loss_reported = False  # of the exposed VM
+        self.loss_reported = False  # of the exposed VM of a guest without disks
         self.loss_accepted = False  # by an operator, after that report
         self.merged = False  # the volumes may have the VM's writes
+        self.destroyed = False  # the exposed VM, after its end. Only its overlay remains
         self._feed = feed
         self._reached = reached
 
@@ -79,13 +86,13 @@ class VmModel:
         self.alive = False
         if noticed and self.machine.is_watched:
             self._handle(colo.VmFailed("it has crashed", ended=True))
-            self.loss_reported = self.exposed
+            self.loss_reported = self.exposed and not self.disks
 
     def flush(self, step: ev.StoreTerm | ev.StoreClaim) -> bool:
         """Execute the disk flush of `step`. Return False if that has found the VM ended."""
         if not step.secondary_vm or self.merged:
             return True
-        if self.alive:
+        if self.alive or self.disks:
             self.merged = True
             return True
         self.loss_reported = self.exposed
@@ -117,6 +124,7 @@ class VmModel:
                 assert base == self.base == self.acked, "vouched across a checkpoint"
                 assert not self.loss_reported, "another VM has vouched for more than this one"
                 assert not self.merged
+                assert not self.destroyed
                 self.exposed = True
             case ev.FencePeer():
                 assert not self.loss_reported, "stopped the only guest that has the released output"
@@ -126,16 +134,17 @@ class VmModel:
                 assert not self.exposed or self.loss_accepted, "claimed with a checkpoint older than released output"
             case ev.StartGuest(epoch, True):
                 assert self.exposed
-                assert epoch == self.base == self.acked, "promoted an obsolete VM"
+                assert epoch == self.acked, "promoted an obsolete VM"
+                assert epoch == self.base or (self.destroyed and self.disks), "promoted an obsolete VM"
                 assert self.merged, "promoted a VM without its disk writes"
-                self._reached["vm"] += 1
+                self._reached["disks" if self.destroyed else "vm"] += 1
             case ev.StartGuest():
                 assert not self.exposed or self.loss_accepted, "promoted a checkpoint older than released output"
                 assert not self.merged, "promoted a checkpoint on later disks"
                 self._reached["forced checkpoint" if self.exposed else "checkpoint"] += 1
 
     def supersede(self) -> None:
-        self.exposed = self.loss_reported = self.loss_accepted = self.merged = False
+        self.exposed = self.loss_reported = self.loss_accepted = self.merged = self.destroyed = False
 
     def _handle(self, event: colo.VmEvent) -> None:
         for step in self.machine.handle(event):
@@ -149,7 +158,8 @@ class VmModel:
                     self.comparing = False
                 case colo.ReportEnd(text):
                     assert not self.merged, "the checkpoint no longer belongs to the volumes"
-                    self._feed(ev.SecondaryVmEnded(text))
+                    self.destroyed = self.exposed
+                    self._feed(ev.SecondaryVmEnded(text, self.disks))
                 case colo.RollBack() | colo.CloseVm() | colo.OpenVm():
                     assert not (self.exposed and self.alive), "destroyed the copy to promote"
                     assert not self.comparing

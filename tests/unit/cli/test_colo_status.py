@@ -70,9 +70,9 @@ def test_page_after_lost_vm_has_the_window_and_no_copy_to_promote() -> None:
     vm = replace(VM, state="failed", lost=lost, lost_ns=2_000 * MS)
     text = text_of(replace(REPLICA, copy_to_promote="checkpoint", secondary_vm=vm, not_ready=lost))
     assert f"web failed 41 11ms none web, secondary: {lost}" in text
-    assert text.endswith("A failover has needed --force for 2s.")
-    assert text_of(replace(PRIMARY, colo=replace(ACTIVE, vm_lost_ns=30 * MS))).endswith("has needed --force for 30ms.")
-    assert text_of(replace(PRIMARY, colo=replace(ACTIVE, last_vm_lost_ns=7 * MS))).endswith("needed --force for 7ms.")
+    assert text.endswith("The guest's memory has been unprotected for 2s.")
+    assert text_of(replace(PRIMARY, colo=replace(ACTIVE, vm_lost_ns=30 * MS))).endswith("been unprotected for 30ms.")
+    assert text_of(replace(PRIMARY, colo=replace(ACTIVE, last_vm_lost_ns=7 * MS))).endswith("was unprotected for 7ms.")
 
 
 @pytest.mark.parametrize(

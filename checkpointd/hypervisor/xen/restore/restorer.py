@@ -23,9 +23,12 @@ from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import STDERR_TIMEOUT, XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.scratch.context_check import UNVERIFIED
-from checkpointd.hypervisor.xen.toolstack import requirements
+from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirements
+from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
+from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING
+from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -202,6 +205,19 @@ class XlRestorer:
             except BaseException:
                 self._reset()
                 raise
+
+    def boot(self, info: DomainInfo) -> int:
+        config = with_name(str(info.config["xl"]), info.name.removesuffix(INCOMING))
+        require_allowed(config, self._allowed, info.disks)
+        for other in self._domains.all_of(info.uuid):
+            raise HypervisorError(
+                f"Domain {other.domid} has the UUID of {info.name}, so the guest is not booted. If it is a leftover, "
+                f"run `xl destroy {other.domid}`."
+            )
+        domid = lifecycle.create(config)
+        if self._failover_log.records.load(info.uuid).cluster is None:  # otherwise the agent applies shutdown actions
+            monitor.start(self._vm_host.directory.parent, domid, info.uuid)
+        return domid
 
     def resume(self, left: FailoverRecord) -> int:
         self._vm_host.recover(left)

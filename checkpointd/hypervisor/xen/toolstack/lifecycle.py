@@ -235,9 +235,11 @@ class XlToolstack:
         return new
 
 
-def create(config: str) -> None:
-    """Create and start a domain from libxl's JSON. It has no xl monitor process. Raises HypervisorError."""
-    run(module_command(_RECREATE), config)
+def create(config: str) -> int:
+    """Create and start a domain from libxl's JSON, and return its domid. It has no xl monitor process. Raises
+    HypervisorError.
+    """
+    return int(run(module_command(_RECREATE), config))
 
 
 def runs_as_unit() -> bool:

@@ -57,7 +57,7 @@ def hypervisor(
     monkeypatch.setattr(xen, "open_libs", lambda **_: dom0.libs)
     monkeypatch.setattr(hypervisors, "LastDomains", lambda directory: LastDomains(directory, lambda: clock.now))
     script(tmp_path / "xl", f'echo "$@" >>{tmp_path}/xl.log')
-    recreate = script(tmp_path / "recreate", f"cat >{tmp_path}/created")
+    recreate = script(tmp_path / "recreate", f"cat >{tmp_path}/created; echo 8")
     monkeypatch.setattr(lifecycle, "module_command", lambda _: (recreate,))
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.delenv("INVOCATION_ID", raising=False)

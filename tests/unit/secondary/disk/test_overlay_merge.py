@@ -240,3 +240,40 @@ def test_guest_without_disks_has_no_overlay(tmp_path: Path) -> None:
     with closing(GuestDisks(UUID, tmp_path, AREA, Budget(0), lambda _: {}, undo_limit=0)) as disks:
         disks.begin(replace(INFO, disks={}), 1, 1)
         assert disks.overlay() is None
+
+
+@pytest.mark.parametrize("then", ["nothing", "ack", "session", "interrupted resync", "interrupted recovery"])
+def test_recovery_before_next_checkpoint_is_durable_merges_logged_writes(host: Host, then: str) -> None:
+    host.disks.retain(host.overlay)
+    host.overlay.close()  # the VM has ended
+    plain = host.plain()
+    assert host.sectors()[2] == bytes(512)
+    if then == "ack":
+        host.disks.commit(3)
+        host.overlay.drop()
+    host.restart()
+    if then in ("session", "interrupted resync"):
+        host.disks.begin(INFO, 1, 10)
+        assert host.reported() == plain
+        if then == "interrupted resync":
+            host.disks.admit(10, [written(0, AT, b"r" * 2 * AREA)], final=False, no_replica=True)
+        host.disks.end()
+    elif then == "interrupted recovery":
+        failpoints.arm("disk.mid-apply=fail")
+        with pytest.raises(InjectedFault), recover(host.directory, UUID, {"xvda": host.volume}):
+            pass
+    with recover(host.directory, UUID, {"xvda": host.volume}):
+        assert host.sectors() == (ACKED, bytes(512), OF_VM)
+    assert difference(plain, host.logged(), REGIONS) == MERGED
+
+
+def test_rewrites_of_one_sector_fill_overlay_log_until_next_commit(host: Host) -> None:
+    host.disks.retain(host.overlay)
+    full = []
+    for _ in range(AREA // 4096 + 1):
+        host.overlay.write("xvda", AT, 512, OF_VM)
+        host.disks.sync()
+        full.append(host.disks.overlay_log_full)
+    host.disks.commit(3)
+    host.disks.retain(host.overlay)
+    assert [*full[-2:], host.disks.overlay_log_full] == [False, True, False]

@@ -247,14 +247,14 @@ def test_model_claim_ends_replies_and_only_last_acked_epoch_starts() -> None:
 class ColoModel(Model):
     """The same host with a secondary VM, and an operator who forces some failovers."""
 
-    def __init__(self, seed: int, reached: Counter[str]) -> None:
+    def __init__(self, seed: int, reached: Counter[str], *, disks: bool = False) -> None:
         super().__init__(seed)
-        self.reached = reached
-        self.vm = VmModel(self.machine, self.handle, reached)
+        self.reached, self.disks = reached, disks
+        self.vm = VmModel(self.machine, self.handle, reached, disks=disks)
 
     def handle(self, event: ev.SecondaryEvent) -> None:
         if self.vm.replica is not self.machine:  # the process has restarted
-            self.vm = VmModel(self.machine, self.handle, self.reached)
+            self.vm = VmModel(self.machine, self.handle, self.reached, disks=self.disks)
         vm = self.vm
         if isinstance(event, ev.ClaimRequested) and event.forced and self.machine.can_force:
             vm.loss_accepted = vm.loss_reported
@@ -270,7 +270,8 @@ class ColoModel(Model):
 
     def finish_job(self) -> None:
         job = self.jobs[0] if self.jobs else None
-        current = self.machine.is_promoting_vm  # otherwise the job is obsolete, and the replica is dropped after it
+        # Otherwise the job is obsolete, and the replica is dropped after it.
+        current = self.machine.session.needs_overlay and self.machine.muted
         if isinstance(job, ev.StoreClaim) and current and not self.vm.flush(job):
             self.jobs.pop(0)
             self.handle(ev.ClaimFailed(job.term, "the VM has ended", self.now))
@@ -288,6 +289,8 @@ class ColoModel(Model):
         match self.random.randrange(24):
             case 0 | 1 if self.machine.is_promoting_vm:
                 self.vm.end(noticed=True)
+            case 2 | 3 | 4 if self.disks and self.vm.exposed:
+                self.vm.end(noticed=True)
             case 0 | 1 | 2 | 3 | 4 | 5 | 6 | 7:
                 self.vm.run_and_match(self.epoch)
             case 8 | 9:
@@ -302,10 +305,11 @@ class ColoModel(Model):
                 self.handle(ev.ClaimRequested(self.machine.term, forced=True))
 
 
-def test_colo_model_promotes_only_a_copy_with_all_released_output() -> None:
+@pytest.mark.parametrize("disks", [False, True])
+def test_colo_model_promotes_only_a_copy_with_all_released_output(disks: bool) -> None:
     reached: Counter[str] = Counter()
     for seed in range(80):
-        model = ColoModel(seed, reached)
+        model = ColoModel(seed, reached, disks=disks)
         for _ in range(300):
             model.step()
-    assert {*reached} == {"vm", "checkpoint", "forced checkpoint", "memory lost"}
+    assert {*reached} == {"vm", "checkpoint", "disks" if disks else "forced checkpoint", "memory lost"}

@@ -79,7 +79,7 @@ def test_violation_with_unreachable_primary_requires_override() -> None:
         feed(secondary, ev.FenceDone(attempt, NOT_FENCED, attempt * RETRY_NS))
     feed(secondary, timeout(9 * SECOND))
     (store,) = feed(secondary, ev.FenceDone(4, FENCED, 9 * SECOND))
-    assert store == ev.StoreTerm(2, Side.LOCAL, 2)
+    assert store == ev.StoreTerm(2, Side.LOCAL, 2, complete=False)
     assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
     feed(secondary, ev.GuestStarted(7))
     assert (state(secondary), secondary.suspect) == (SecondaryState.ACTIVE, None)

@@ -555,14 +555,14 @@ TestSecondaryModel = Model.TestCase
 class ColoModel(Model):
     """The same world with a secondary VM, which has vouched at the start."""
 
-    def __init__(self, reached: Counter[str]) -> None:
+    def __init__(self, reached: Counter[str], *, disks: bool = False) -> None:
         super().__init__()
-        self.reached = reached
+        self.reached, self.disks = reached, disks
         self.attempt = 0
         self.override_covers_loss = False  # of the last RequireOverride
 
     def stand_by(self) -> None:
-        self.vm = VmModel(self.process.machine, self.feed, self.reached)
+        self.vm = VmModel(self.process.machine, self.feed, self.reached, disks=self.disks)
         super().stand_by()
         self.vm_vouches()
 
@@ -636,8 +636,9 @@ def test_vm_ending_at_each_failover_step_starts_checkpoint_only_before_merge(job
     assert {*model.reached} == ({"forced checkpoint"} if jobs < 3 else {"vm", "memory lost"})
 
 
-def test_colo_model_promotes_only_a_copy_with_all_released_output() -> None:
+@pytest.mark.parametrize("disks", [False, True])
+def test_colo_model_promotes_only_a_copy_with_all_released_output(disks: bool) -> None:
     reached: Counter[str] = Counter()
     limits = settings(Model.TestCase.settings, max_examples=120, stateful_step_count=25)
-    run_state_machine_as_test(lambda: ColoModel(reached), settings=limits)  # type: ignore[arg-type]  # any factory works
-    assert {*reached} == {"vm", "checkpoint", "forced checkpoint", "memory lost"}
+    run_state_machine_as_test(lambda: ColoModel(reached, disks=disks), settings=limits)  # type: ignore[arg-type]  # any factory works
+    assert {*reached} == {"vm", "checkpoint", "disks" if disks else "forced checkpoint", "memory lost"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import closing
 from typing import TYPE_CHECKING
 from unittest import mock
@@ -14,6 +15,7 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import EndReason, NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
+from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.xl_guest import UUID, failover_log_in, warm_up
@@ -108,3 +110,22 @@ def test_vm_whose_state_cannot_be_queried_has_not_ended(host: VmHost) -> None:
     with closing(XenSecondaryVm(host, mock.Mock(uuid=UUID), b"", None, (), lambda: None)) as vm:
         vm._domain = mock.Mock(ended=mock.Mock(side_effect=HypervisorError("Cannot allocate memory")))
         assert vm.ended() is None
+
+
+@pytest.mark.usefixtures("host")
+def test_boot_requires_allowed_settings_and_no_other_domain(restorer: XlRestorer) -> None:
+    def guest(**build: str) -> mock.Mock:
+        info = mock.Mock(uuid=UUID, disks={}, config={"xl": json.dumps({"c_info": {}, "b_info": build})})
+        info.name = "guest"
+        return info
+
+    with mock.patch.object(lifecycle, "run", return_value="78\n") as run, mock.patch.object(monitor, "start") as start:
+        with pytest.raises(HypervisorError, match=f"xl destroy {DOMID}"):
+            restorer.boot(guest())
+        restorer.purge(UUID)
+        with pytest.raises(HypervisorError, match="allow-guest-settings"):
+            restorer.boot(guest(bootloader="/bin/sh"))
+        assert not run.called
+        assert restorer.boot(guest()) == 78
+    assert json.loads(run.call_args.args[1])["c_info"]["name"] == "guest"
+    assert start.call_args.args[1:] == (78, UUID)
