@@ -10,6 +10,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--seeds", default="1-24", help="seeds to run, such as 3 or 1-24 (default: %(default)s)")
     group.addoption("--minutes", type=float, default=5.0, help="minutes per seed or model (default: %(default)s)")
     group.addoption(
-        "--operations", type=int, default=500, help="per seed of the storage operator (default: %(default)s)"
+        "--operations",
+        type=int,
+        default=125,
+        help="storage operations per seed and configuration (default: %(default)s)",
     )
     group.addoption("--at-once", type=int, default=1, help="seeds to run in parallel (default: %(default)s)")

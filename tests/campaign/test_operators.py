@@ -3,7 +3,8 @@
     deploy/test --campaign tests/campaign/test_operators.py --seeds 1-24 --minutes 5
 
 runs these seeds and replaces their rows in the campaign report.
-`-k storage --operations 500` selects the storage operator, and `-k random` the random operator.
+`-k random` selects the random operator. `-k destroys --seeds 1-2 --at-once 8` selects the storage operator, which runs
+each seed as a pair and as a cluster, in both modes.
 The timeline and the logs of a failed seed are kept in .state/operators.
 """
 
@@ -14,10 +15,11 @@ import json
 import shutil
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
+from itertools import islice, product
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,7 @@ from tests.support import ROOT
 from tests.support.chaos.operators.campaign import GUESTS
 from tests.support.chaos.operators.machines import unsupported_reason
 from tests.support.chaos.operators.operations import HARMLESS, bursts
+from tests.support.chaos.operators.storage import CONFIGURATIONS
 from tests.support.docs.report import commit, machine, merge_rows, read_section, write_section
 
 SHORT_SEED = 1
@@ -59,7 +62,7 @@ def run(directory: Path, seed: int, *arguments: str) -> dict[str, Any]:
     assert done.returncode == 0, done.stderr[-4000:]
     result: dict[str, Any] = json.loads(done.stdout)
     if result["violations"]:
-        kept = FAILURES / str(seed)
+        kept = FAILURES / f"{result.get('configuration', 'random')}-{seed}"
         shutil.rmtree(kept, ignore_errors=True)
         for logs in where.glob("*/logs"):
             shutil.copytree(logs, kept / logs.parent.name)
@@ -152,23 +155,31 @@ def test_random_operators_find_no_violation(
 # -------------------------------------------------------------------- the storage operator
 
 
-def storage_text(results: list[dict[str, Any]]) -> str:
-    """Return the report of one run: operations and outcomes by kind, with a column for each seed."""
+def storage_text(results: list[dict[str, Any]], seconds: float) -> str:
+    """Return the report of one run: operations and outcomes by kind, with a column for each configuration."""
 
     def table(title: str, field: str) -> str:
         kinds = sorted({kind for result in results for kind in result[field]}, key=lambda kind: kind.strip("`"))
-        lines = [[title, *(f"seed {result['seed']}" for result in results), "all"], ["---", *["---:"] * columns]]
+        lines = [[title, *CONFIGURATIONS, "all"], ["---", *["---:"] * columns]]
         for kind in kinds:
-            counts = [result[field].get(kind, 0) for result in results]
+            counts = [
+                sum(result[field].get(kind, 0) for result in results if result["configuration"] == name)
+                for name in CONFIGURATIONS
+            ]
             lines.append([kind, *map(str, (*counts, sum(counts)))])
         return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
-    columns = len(results) + 1
+    columns = len(CONFIGURATIONS) + 1
+    numbers = ", ".join(map(str, sorted({result["seed"] for result in results})))
     operations = sum(sum(result["operations"].values()) for result in results)
-    violations = [f"- seed {result['seed']}: {text}\n" for result in results for text in result["violations"]]
+    violations = [
+        f"- {result['configuration']}, seed {result['seed']}: {text}\n"
+        for result in results
+        for text in result["violations"]
+    ]
     return (
-        f"Commit {commit()}, {dt.datetime.now(dt.UTC).date()}: **{operations} operations, {len(violations)} "
-        f"violations**, in {sum(result['seconds'] for result in results) / 60:.0f} min.\nMachine: {machine()}.\n"
+        f"Commit {commit()}, {dt.datetime.now(dt.UTC).date()}, seeds {numbers}: **{operations} operations, "
+        f"{len(violations)} violations**, in {seconds / 60:.0f} min.\nMachine: {machine()}.\n"
         f"{''.join(violations)}\n{table('operation', 'operations')}\n{table('outcome', 'outcomes')}"
     )
 
@@ -177,16 +188,24 @@ def storage_text(results: list[dict[str, Any]]) -> str:
 def test_storage_operator_destroys_no_acknowledged_write(
     tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
 ) -> None:
-    base = tmp_path_factory.mktemp("o")
     chosen = seeds(pytestconfig.getoption("--seeds", "1-2"))
-    operations = str(pytestconfig.getoption("--operations", 500))
+    arguments = ("--storage", str(pytestconfig.getoption("--operations", 125)), "--configuration")
+    began = time.monotonic()
     with ThreadPoolExecutor(pytestconfig.getoption("--at-once", 1)) as pool:
-        results = list(pool.map(lambda seed: run(base, seed, "--storage", operations), chosen))
-    write_section("storage", storage_text(results))
-    assert {result["seed"]: result["violations"] for result in results if result["violations"]} == {}
+        runs = [
+            pool.submit(run, tmp_path_factory.mktemp("o"), seed, *arguments, name)
+            for seed, name in product(chosen, CONFIGURATIONS)
+        ]
+    results = [each.result() for each in runs]
+    write_section("storage", storage_text(results, time.monotonic() - began))
+    assert [(each["configuration"], each["seed"], text) for each in results for text in each["violations"]] == []
 
 
 @pytest.mark.campaign
-def test_storage_operator_with_ancestry_ignored_finds_a_lost_write(tmp_path_factory: pytest.TempPathFactory) -> None:
-    result = run(tmp_path_factory.mktemp("o"), SHORT_SEED, "--storage", "1000", "--plant")
+@pytest.mark.parametrize("configuration", CONFIGURATIONS)
+def test_storage_operator_with_every_overwrite_permitted_finds_a_lost_write(
+    tmp_path_factory: pytest.TempPathFactory, configuration: str
+) -> None:
+    arguments = ("--storage", "1000", "--configuration", configuration, "--plant")
+    result = run(tmp_path_factory.mktemp("o"), SHORT_SEED, *arguments)
     assert any(text.startswith("lost write") for text in result["violations"]), result

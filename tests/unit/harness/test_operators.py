@@ -157,16 +157,16 @@ def test_ledger_discard_covers_nothing_after_reinstatement() -> None:
     assert found.audit({"a": {1, 2}, "b": {1, 2}}) == {3}
 
 
-def test_ledger_destroyed_volume_does_not_cover_the_other_copy() -> None:
+def test_ledger_volume_moved_aside_does_not_cover_the_other_copy() -> None:
     found = ledger()
-    found.destroyed({1, 2})
+    found.moved_aside({1, 2})
     assert found.audit({"a": set(), "b": {1, 3}}) == set()
     assert found.audit({"a": set(), "b": set()}) == {1, 3}
 
 
 def test_ledger_key_that_reappears_is_guarded_again() -> None:
     found = ledger()
-    found.destroyed({1, 2})
+    found.moved_aside({1, 2})
     assert found.audit({"a": set(), "b": {1, 3}}) == set()
     assert found.audit({"a": set(), "b": {1, 2, 3}}) == set(), "the journal was replayed"
     assert found.audit({"a": set(), "b": {1, 3}}) == {2}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.support.chaos.operators.campaign import Campaign
 from tests.support.chaos.operators.machines import parse_in_box
-from tests.support.chaos.operators.storage import StorageCampaign
+from tests.support.chaos.operators.storage import CONFIGURATIONS, StorageCampaign
 
 
 def main() -> int:
@@ -20,13 +20,15 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--bursts", type=int, help="stop after this many bursts")
     parser.add_argument("--storage", type=int, metavar="N", help="run the storage operator instead, for N operations")
-    parser.add_argument("--plant", action="store_true", help="with --storage: ignore ancestry, until a write is lost")
+    parser.add_argument("--plant", action="store_true", help="with --storage: permit every overwrite")
+    parser.add_argument("--configuration", choices=CONFIGURATIONS, default=CONFIGURATIONS[0], help="with --storage")
     options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
     with (options.directory / "timeline").open("w", buffering=1) as timeline:
         log = partial(print, file=timeline)
         if options.storage:
-            result = StorageCampaign(options.directory, options.seed, log, plant=options.plant).run(options.storage)
+            storage = StorageCampaign(options.directory, options.configuration, options.seed, log, plant=options.plant)
+            result = storage.run(options.storage)
         else:
             campaign = Campaign(options.directory, options.seed, log)
             result = campaign.run(options.minutes * 60, options.bursts).document()

@@ -27,9 +27,9 @@ class Ledger:
     def acknowledge(self, keys: Iterable[int]) -> None:
         self.acknowledged.update(keys)
 
-    def destroyed(self, keys: AbstractSet[int]) -> None:
-        """The operator has just removed these keys from a volume: by hand, or by a command that warned of it. This
-        excuses nothing that another volume still has at the next audit.
+    def moved_aside(self, keys: AbstractSet[int]) -> None:
+        """These keys have just appeared on a volume that the operator has moved aside. That copy counts only for a key
+        that neither host's volume has at the next audit, so it never excuses an overwrite.
         """
         self._released |= keys
 

@@ -16,7 +16,7 @@ import sys
 import uuid
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import control
 from checkpointd.daemon.registry import DaemonEntry
@@ -29,6 +29,8 @@ from tests.support.processes import TIMEOUT, state_of, until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from tests.support.rigs.fork_server import ForkServer
 
 PROGRAM = Path(sys.executable).with_name("checkpointd")
 # Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.
@@ -101,6 +103,9 @@ class Program:
         self.name = name
         self.daemon = daemon
         self.host = host
+        if host.forks:
+            self._outer, self.pid = 0, daemon.process.pid
+            return
         self._outer = daemon.process.pid  # of nsenter, which waits for the command
         until(lambda: children(self._outer) or daemon.process.poll() is not None, f"{daemon.name} to start")
         self.pid = next(iter(children(self._outer)), 0)
@@ -120,7 +125,7 @@ class Program:
 
     def continue_nsenter(self) -> None:
         """Continue nsenter, which stops together with its command and must reap it."""
-        if self.code is None:
+        if self._outer and self.code is None:
             with suppress(ProcessLookupError):
                 os.kill(self._outer, signal.SIGCONT)
 
@@ -143,8 +148,10 @@ class Program:
 class Machine(Closing):
     """A host. Only its state (`directory`/state) and its guests' volumes (`directory`/volumes) survive a power cut."""
 
-    def __init__(self, name: str, number: int, directory: Path, *, disk: str = DISK) -> None:
-        """`disk`: the size of its state file system."""
+    def __init__(
+        self, name: str, number: int, directory: Path, *, disk: str = DISK, forks: ForkServer | None = None
+    ) -> None:
+        """`disk`: the size of its state file system. `forks` starts its programs; None: each is a new interpreter."""
         self.name = name
         self.number = number
         self.directory = directory / name
@@ -153,7 +160,7 @@ class Machine(Closing):
         self.boot_id = ""
         self.boots = 0
         self.programs: list[Program] = []
-        self.executable = PROGRAM  # replaced to plant a bug
+        self.forks = forks
         self._started = 0
         self._power: subprocess.Popen[bytes] | None = None
         self._init = 0
@@ -245,9 +252,8 @@ class Machine(Closing):
 
     # ------------------------------------------------------------ processes
 
-    def start(self, name: str, *arguments: str, faults: str = "") -> Program:
-        """Run `checkpointd ARGUMENTS` on this host, with its default directories. `faults`: see
-        checkpointd.util.failpoints.
+    def start(self, name: str, *arguments: str) -> Program:
+        """Run `checkpointd ARGUMENTS` on this host, with its default directories.
 
         On a host that is off, the command exits immediately.
         """
@@ -258,16 +264,14 @@ class Machine(Closing):
         notify.bind(str(address))
         mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
         mine["CHECKPOINTD_DISK_JOURNAL"] = JOURNAL
-        if faults:
-            mine["CHECKPOINTD_FAULTS"] = faults
+        mine |= {"NOTIFY_SOCKET": str(address), "PYTHONUNBUFFERED": "1"}
+        process: Any
         with log.open("wb") as output:
-            process = subprocess.Popen(
-                ["nsenter", "-t", str(self._init), "-n", "-m", "-p", str(self.executable), *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env={**mine, "NOTIFY_SOCKET": str(address), "PYTHONUNBUFFERED": "1"},
-            )
+            if self.forks:
+                process = self.forks.start(self._init, arguments, mine, output)
+            else:
+                command = ["nsenter", "-t", str(self._init), "-n", "-m", "-p", str(PROGRAM), *arguments]
+                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=mine)
         program = Program(name, Daemon(f"{name}@{self.name}", process, log, notify), self)
         self.programs.append(program)
         return program
@@ -328,13 +332,17 @@ class Machine(Closing):
 
     def secondary_states(self) -> dict[str, str]:
         """Return the secondary's state for each guest by UUID, or {} if no secondary responds."""
-        for path in self.files("run/checkpointd/daemons/secondary-*.json"):
+        return {domain["uuid"]: domain["state"] for domain in self.status("secondary").get("domains", ())}
+
+    def status(self, role: str) -> dict[str, Any]:
+        """Return the status of the secondary or of a primary, or {} if none responds."""
+        for path in self.files(f"run/checkpointd/daemons/{role}-*.json"):
             with suppress(OSError, ValueError, CheckpointdError):
                 fields = json.loads(path.read_text())
                 del fields["schema"]
                 seen_from_here = str(path.with_name(Path(fields["control_socket"]).name))
                 status = control.send_command(DaemonEntry(**{**fields, "control_socket": seen_from_here}), "status")
-                return {domain["uuid"]: domain["state"] for domain in status["domains"]}
+                return dict(status)
         return {}
 
     def files(self, pattern: str) -> list[Path]:

@@ -1,4 +1,4 @@
-"""One guest with a disk on two hosts: its client, its volumes, its commands, and the documented way to `protected`.
+"""One guest with a disk on two hosts: its client, its volumes, and what a pair and a cluster have in common.
 
 A secondary may fence a host or fail over at any moment, so no method relies on what it found before. Waits only pace
 the operator, and a repair is limited by its number of steps.
@@ -6,6 +6,8 @@ the operator, and a repair is limited by its number of steps.
 
 from __future__ import annotations
 
+import json
+import os
 import re
 import select
 import shutil
@@ -13,15 +15,17 @@ import signal
 import socket
 import time
 import uuid
+from abc import ABC, abstractmethod
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from checkpointd.util.errors import OwnershipError, SplitBrainError
-from tests.support.chaos.operators.deployment import NAMESPACE, Deployment, Guest
+from checkpointd.util.errors import OwnershipError
+from tests.support.chaos.operators.deployment import Deployment, Guest
+from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.chaos.operators.machines import is_gone, run
-from tests.support.processes import WaitTimeoutError, until
+from tests.support.processes import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,17 +33,25 @@ if TYPE_CHECKING:
 
     from tests.support.chaos.operators.deployment import GuestProcess
     from tests.support.chaos.operators.machines import Machine, Program
+    from tests.support.rigs.fork_server import ForkServer
 
 # Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
 # while the number of whole MiB stays the same, so the disk grows in small steps up to DISK_MAX.
 DISK, DISK_STEP, DISK_MAX = 4 << 20, 64 << 10, (5 << 20) - (64 << 10)
 STATE_SIZE = "128m"  # of the file system, as mount takes it; an undo log leaves 64 MiB of it free
 BATCH = 8  # writes sent at once; the guest's disk queue has 16 slots
-ACK_WAIT = 0.1  # s; several epochs. Later acknowledgements are collected with the next batch
+ACK_WAIT = 0.3  # s; several epochs. Later acknowledgements are collected with the next batch
+INTERVALS = {"remus": "80ms", "colo": "250ms"}  # by mode; in COLO mode, output that matches later causes a checkpoint
+PEER_TIMEOUT = "1s"
+POLL_FIRST, POLL_MAX = 0.02, 0.25  # s between two polls, which take CPU time from the other seeds
 SETTLE = 4.0  # s that the operator waits for a daemon that may be unable to proceed
 START_TIMEOUT = 60.0  # s until a process has started or a command has ended, on an overloaded machine
 REPAIR_STEPS = 16  # the longest repair has about six; each step waits for its effect
-FAILING_OVER = ("standby", "probing", "fencing", "promoting", "engine-lost", "failed")  # with a replica of memory
+REBOOT_AT = 5  # the step of a repair that reboots a host whose files were changed under its daemons
+PROMOTING = ("standby", "probing", "fencing", "peer-lost", "claiming", "claimed", "promoting")
+WITH_REPLICA = (*PROMOTING, "syncing", "engine-lost", "failed")  # the states with a replica of memory, or a part of one
+PRIMARY, SECONDARY, SECONDARY_VM = "main primary", "main secondary", "secondary_host"  # in their command lines
+DIVERGE = "random"  # a request to which the two VMs reply differently
 KEY = re.compile(rb"write-(\d+)\0")
 
 
@@ -49,10 +61,12 @@ class ViolationError(Exception):
 
 def wait(condition: Callable[[], object], timeout: float = SETTLE) -> bool:
     """Return whether `condition` becomes true within `timeout` s."""
-    try:
-        until(condition, "", timeout)
-    except WaitTimeoutError:
-        return False
+    deadline, delay = time.monotonic() + timeout, POLL_FIRST
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(delay)
+        delay = min(1.3 * delay, POLL_MAX)
     return True
 
 
@@ -62,6 +76,22 @@ def keys_in(path: Path) -> frozenset[int]:
         return frozenset(map(int, KEY.findall(path.read_bytes())))
     except FileNotFoundError:
         return frozenset()
+
+
+def files_in(directory: Path) -> list[Path]:
+    """Return the regular files below a directory, relative to it."""
+    return sorted(path.relative_to(directory) for path in directory.rglob("*") if path.is_file())
+
+
+def restore(path: Path, content: bytes, *, in_place: bool) -> None:
+    """Write a file as `dd conv=notrunc` does, or rename a new one over it."""
+    target = path if in_place else path.with_name("restored")
+    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(os.open(target, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+        file.write(content)
+        file.truncate()
+    if not in_place:
+        target.replace(path)
 
 
 class Client:
@@ -102,11 +132,12 @@ class Client:
         self._socket.close()
 
 
-class Site(Deployment):
+class Site(Deployment, ABC):
     """The two hosts with one guest. Methods raise ViolationError."""
 
-    def __init__(self, directory: Path, log: Callable[[str], None]) -> None:
-        super().__init__(directory, 0, 0, log)
+    def __init__(self, directory: Path, log: Callable[[str], None], mode: str, forks: ForkServer) -> None:
+        super().__init__(directory, 0, 0, log, forks)
+        self.mode, self._forks = mode, forks
         for host in self.machines:
             run("mount", "-o", f"remount,size={STATE_SIZE}", str(host.state_dir))
         self.guest = Guest(0)
@@ -120,17 +151,43 @@ class Site(Deployment):
         self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
         self._client = Client()
         self._unplugged = ""  # Machine.boot_name of the host whose link is cut
+        self._tampered: set[str] = set()  # the boot names of hosts whose files were changed under their daemons
+        self._moved: dict[Path, frozenset[int]] = {}  # the volumes that were moved aside, and their last known keys
+        self._credentials: dict[Machine, dict[Path, bytes]] = {}  # the state files that the installation has written
 
     def reset(self) -> None:
-        """Reinstall both hosts, except for their keys, and protect a new guest."""
+        """Reinstall both hosts, and protect a new guest."""
         for host in self.machines:
             host.cut_power()
-            shutil.rmtree(self.state(host), ignore_errors=True)
-            shutil.rmtree(host.volumes / NAMESPACE, ignore_errors=True)
+        for host in self.machines:
+            for path in (*host.state_dir.iterdir(), *host.volumes.iterdir()):
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            host.boot()
         self._client.close()
-        self._client, self.ledger, self.size = Client(), Ledger(), DISK
+        self._client, self.ledger, self.size, self._moved = Client(), Ledger(), DISK, {}
         self.guest, self.ambiguity, self._current = Guest(0, str(uuid.uuid4())), "", set()
+        self._install()
+        for host in self.machines:
+            files = (host.state_dir / name for name in files_in(host.state_dir))
+            # state.json is the agent's copy of etcd's content.
+            self._credentials[host] = {path: path.read_bytes() for path in files if path.name != "state.json"}
         self.repair()
+
+    @abstractmethod
+    def _install(self) -> None:
+        """Make the hosts known to each other."""
+
+    @abstractmethod
+    def namespace(self, host: Machine) -> str:
+        """Return the namespace of the guest on a host."""
+
+    @abstractmethod
+    def power_on(self, host: Machine) -> bool:
+        """Boot a host if it is off, and start its services. Returns False if they were running."""
+
+    @abstractmethod
+    def _repair_step(self) -> str:
+        """Take the next step, with both hosts on. Returns what was wrong; "": the guest is protected."""
 
     def close(self) -> None:
         self._client.close()
@@ -139,7 +196,7 @@ class Site(Deployment):
     # ------------------------------------------------------------ writes and volumes
 
     def volume(self, host: Machine) -> Path:
-        return host.volumes / NAMESPACE / f"{self.guest.uuid}.disk"
+        return host.volumes / self.namespace(host) / f"{self.guest.uuid}.disk"
 
     def state(self, host: Machine) -> Path:
         """Return the part of a host's state directory that has the ownership records, journals and undo logs."""
@@ -154,8 +211,8 @@ class Site(Deployment):
         self.unclean.update(process.host.name for process in processes)
         return [process for process in processes if host in (None, process.host)]
 
-    def write(self, timeout: float = ACK_WAIT) -> None:
-        """Send a batch to each running copy, and wait up to `timeout` s for the acknowledgements."""
+    def write(self, timeout: float = ACK_WAIT) -> bool:
+        """Send a batch to each running copy, and return whether it is acknowledged within `timeout` s."""
         sent = {
             key
             for process in self.running()
@@ -164,9 +221,10 @@ class Site(Deployment):
         deadline = time.monotonic() + timeout
         while not sent <= self.ledger.acknowledged and (left := deadline - time.monotonic()) > 0:
             self._collect(left)
+        return bool(sent) and sent <= self.ledger.acknowledged
 
     def request(self, host: Machine, verb: str) -> None:
-        """Send `poweroff` or `reboot` to the guest."""
+        """Send `poweroff`, `reboot` or DIVERGE to the guest."""
         self._client.request((host.client_address, self.guest.port), verb)
 
     def _collect(self, timeout: float = 0.0) -> None:
@@ -180,35 +238,74 @@ class Site(Deployment):
         its memory needs no inspection.
         """
         self._collect()
+        for path, known in self._moved.items():  # a guest goes on writing to the volume that it has opened
+            self._moved[path] = known | keys_in(path)
+            self.ledger.moved_aside(self._moved[path] - known)
         volumes = {host.name: self.keys(host) for host in self.machines}
         if self.ledger.missing(volumes):  # a read that races with a write may be torn
             volumes = {host.name: self.keys(host) for host in self.machines}
         if lost := self.ledger.audit(volumes):
             raise ViolationError(f"lost write: {len(lost)} acknowledged keys are on no volume: {sorted(lost)[:8]}")
 
-    def destroy_volume(self, host: Machine, change: Callable[[Path], object]) -> None:
-        """Let the operator remove or overwrite a volume, on a host where the guest does not run."""
+    def change_volume(self, host: Machine, content: bytes, *, in_place: bool) -> None:
+        """Give a host's volume another content. The old one is moved aside, so that no last copy is destroyed."""
         self.audit()
-        before = self.keys(host)
-        change(self.volume(host))
-        self.ledger.destroyed(before)
+        volume, aside = self.volume(host), host.volumes / f"aside-{len(self._moved)}"
+        self.tamper(host, "a restored or replaced volume")
+        shutil.copy(volume, aside) if in_place else aside.hardlink_to(volume)
+        self._moved[aside] = frozenset()
+        restore(volume, content.ljust(self.size, b"\0"), in_place=in_place)
         self.audit()
+
+    def tamper(self, host: Machine, ambiguity: str) -> None:
+        """Record a change to a host's files. Running daemons may be affected until the host's next boot."""
+        self.ambiguity = ambiguity
+        self._tampered.add(host.boot_name)
 
     # ------------------------------------------------------------ commands
 
-    def secondary_arguments(self, machine: Machine) -> list[str]:
-        return [
-            *("secondary", "--listen", machine.link, "--namespace", NAMESPACE, "--no-metrics"),
-            *("--peer-timeout", "500ms", "--engine-restart-timeout", "1s", "--fence-command", str(self.switch.command)),
-        ]
+    def pids(self, host: Machine, command: str) -> list[int]:
+        """Return a host's PRIMARY, SECONDARY or SECONDARY_VM processes, also those that a daemon has started."""
+        commands = self._forks.children()
+        return [pid for pid, _ in host.pids() if command in commands.get(pid, "")]
 
-    def power_on(self, host: Machine) -> None:
-        """Boot a host if it is off, and start its secondary if it has none."""
-        if not host.on:
-            host.boot()
-        if self.secondary(host) is None:
-            secondary = self.start_secondary(host)
-            until(lambda: secondary.code is not None or secondary.is_ready(), "the secondary", START_TIMEOUT)
+    def end(self, host: Machine, command: str, number: int = signal.SIGTERM) -> bool:
+        """Signal pids(), wait for their exit, and return whether there were any. A daemon that waits for its peer keeps
+        running.
+        """
+        pids = self.pids(host, command)
+        for pid in pids:
+            host.signal(pid, number)
+        wait(lambda: all(map(is_gone, pids)), SETTLE / 2)
+        return bool(pids)
+
+    def replica(self, host: Machine) -> dict[str, Any]:
+        """Return the guest's status on a host's secondary, or {}."""
+        return next(iter(host.status("secondary").get("domains", ())), {})
+
+    def is_comparing(self, host: Machine) -> bool:
+        return (self.replica(host).get("secondary_vm") or {}).get("state") == "comparing"
+
+    def is_protected(self, host: Machine) -> bool:
+        return host.status("primary").get("state") == "protected"
+
+    @property
+    def primary_options(self) -> tuple[str, ...]:
+        timing = ("--interval", INTERVALS[self.mode], "--heartbeat", "200ms", "--peer-timeout", PEER_TIMEOUT)
+        return ("--mode", self.mode, *timing, "--max-output-delay", "0s", "--checkpoint-buffer", "4MiB")
+
+    def begin_resync(self, host: Machine, variables: dict[str, str]) -> None:
+        """Let the guest on a host write without protection. Its next primary gets these environment variables."""
+        self.configure_next_primary(host, None)
+        self.end(host, PRIMARY)
+        for _ in range(3):
+            self.write()
+        self.configure_next_primary(host, variables)
+
+    def configure_next_primary(self, host: Machine, variables: dict[str, str] | None) -> None:
+        for directory in host.files("run"):
+            with suppress(OSError):  # the host was fenced
+                restore(directory / NEXT_PRIMARY, json.dumps(variables).encode(), in_place=False)
 
     def partition(self, host: Machine) -> None:
         host.plug("link", up=False)
@@ -238,7 +335,7 @@ class Site(Deployment):
         """Cold-start the guest, and check that the start gate has admitted neither a stale disk nor a second copy."""
         self.audit()
         others = self.running(self.other(host))
-        program = self.start_guest(host, self.guest.name, NAMESPACE, self.guest.port)
+        program = self.start_guest(host, self.guest.name, self.namespace(host), self.guest.port)
         if " runs: " not in program.text():
             self.counts["cold starts refused"] += program.code == OwnershipError.exit_code
             return program
@@ -252,72 +349,51 @@ class Site(Deployment):
                 raise ViolationError(f"double start: {host.name} has booted the guest, which runs on the other host")
         return program
 
-    def start_primary(self, host: Machine, name: str = "", namespace: str = NAMESPACE, faults: str = "") -> Program:
-        return host.start(
-            name or self.guest.engine_name,
-            *("primary", "--uuid", self.guest.uuid, "--namespace", namespace, "--secondary", self.other(host).link),
-            *("--interval", "30ms", "--peer-timeout", "500ms", "--max-output-delay", "0s", "--no-metrics"),
-            faults=faults,
-        )
-
-    def primary(self, host: Machine) -> Program | None:
-        return host.running(self.guest.engine_name)
-
-    def settle(self, primary: Program) -> None:
-        """Wait until a new primary protects its guest, has exited, or waits for a secondary."""
-        wait(lambda: primary.code is not None or primary.state(), START_TIMEOUT)
-
-        def reachable() -> bool:
-            return self.secondary(self.other(primary.host)) is not None and not self.is_partitioned
-
-        wait(lambda: primary.code is not None or primary.state() == "protected" or not reachable())
-        outcome = primary.state() if primary.code is None else f"{primary.code}: {primary.text().strip()[-400:]}"
-        self.log(f"  {primary.host.name}: {primary.name}: {' '.join(outcome.split())}")
-        self.counts["split brains reported"] += primary.code == SplitBrainError.exit_code
-
-    def stop(self, program: Program, number: int = signal.SIGTERM) -> None:
-        """Signal a daemon, and wait for its exit. A daemon that waits for its peer keeps running."""
-        program.signal(number)
-        wait(lambda: program.code is not None, SETTLE / 2)
-
     def destroy(self, process: GuestProcess) -> None:
         """Destroy a copy of the guest, as `xl destroy` does, and stop its primary."""
         process.ask("destroy")
         if not wait(lambda: is_gone(process.pid)):
             process.host.signal(process.pid, signal.SIGKILL)
-        if not wait(lambda: not self.primary(process.host), SETTLE / 4) and (primary := self.primary(process.host)):
-            self.stop(primary, signal.SIGKILL)
+        if not wait(lambda: not self.pids(process.host, PRIMARY), SETTLE / 4):
+            self.end(process.host, PRIMARY, signal.SIGKILL)
 
     def force(self, host: Machine, command: str) -> str:
-        """Run `failover --force` or `standalone --force`, and return its refusal; "": there was none. Its warning
-        covers only what the command itself removes from this host's volume, by rolling a resync back.
-        """
+        """Run `failover --force` or `standalone --force`, and return its refusal; "": there was none."""
         self.audit()
         before = self.keys(host)
-        code, text = self.call(host, command, self.guest.uuid, "--force", "--namespace", NAMESPACE)
+        code, text = self.call(host, command, self.guest.uuid, "--force", "--namespace", self.namespace(host))
         if code > 0 and host.on:
             return text
         self.unclean.add(host.name)
         self.ambiguity = f"{command} --force"  # also if a fence has interrupted it
         if code == 0 and not ("erified: " in text and "Data: " in text):
             raise ViolationError(f"no warning: {command} --force has printed {text!r}")
-        if code or "are missing" in text:
-            self.ledger.destroyed(before - self.keys(host))
+        if code or "are missing" in text:  # it may roll back a partial resync from a volume that is now aside
+            self.ledger.moved_aside((before - self.keys(host)) & frozenset().union(*self._moved.values()))
         self.counts[f"`{command} --force` accepted"] += code == 0
         self.counts["resyncs rolled back by `failover --force`"] += bool(before - self.keys(host))
         return ""
 
-    def discard(self, host: Machine) -> None:
-        """Run `discard`. Its warning covers the volumes that it names."""
+    def accept(self, host: Machine) -> bool:
+        """Run `disk accept`, and return whether it has succeeded. It excuses no loss."""
+        code, _ = self.call(host, "disk", "accept", self.guest.uuid, "--yes", "--namespace", self.namespace(host))
+        if code <= 0 or not host.on:
+            self.ambiguity = "disk accept"
+        self.counts["`disk accept` accepted"] += code == 0
+        return code == 0
+
+    def discard(self, host: Machine) -> str:
+        """Run `discard`, and return its refusal; "": there was none. Its warning covers the volumes that it names."""
         self.audit()
         before = self.keys(host)
-        code, text = self.call(host, "discard", self.guest.uuid, "--namespace", NAMESPACE)
+        code, text = self.call(host, "discard", self.guest.uuid, "--namespace", self.namespace(host))
         if code > 0 and host.on:
-            return
+            return text
         self.ambiguity = "discard"
         if self.volume(host).name in text:
             self.ledger.discarded(host.name, before | self.keys(host))
         self.counts["`discard` accepted"] += code == 0
+        return ""
 
     # ------------------------------------------------------------ the runbook
 
@@ -327,70 +403,62 @@ class Site(Deployment):
         self._unplugged = ""
         for host in self.machines:
             host.plug("link", up=True)
-        for _ in range(REPAIR_STEPS):
+        for step in range(REPAIR_STEPS):
+            for host in self.machines:
+                self._restore_credentials(host)
+                if step == REBOOT_AT and host.boot_name in self._tampered:
+                    self.log(f"  {host.name}: reboot")
+                    self.counts["repairs that needed a reboot"] += 1
+                    host.cut_power()
+                self.power_on(host)
             if not (problem := self._repair_step()):
                 return
+            self.log(f"  {' '.join(problem.split())}")
             self.audit()
         raise ViolationError(f"not repairable: {problem}")
 
-    def _repair_step(self) -> str:
-        """Take the next step. Returns what was wrong; "": the guest is protected."""
-        for host in self.machines:
-            self.power_on(host)
-        processes = self.running()
-        if len(processes) > 1:
-            self.destroy(
-                min(
-                    processes, key=lambda process: (not process.ask("info").get("paused"), len(self.keys(process.host)))
-                )
-            )
-            return "two copies run"
-        return self._protect(processes[0]) if processes else self._revive()
+    def _restore_credentials(self, host: Machine) -> None:
+        """Restore a lost key or membership from a backup."""
+        files = self._credentials[host]
+        if any(not path.exists() or path.read_bytes() != content for path, content in files.items()):
+            self.log(f"  {host.name}: credentials restored")
+            host.cut_power()
+            for path, content in files.items():
+                restore(path, content, in_place=False)
 
-    def _protect(self, process: GuestProcess) -> str:
-        host, peer = process.host, self.other(process.host)
-        primary = self.primary(host) or self.start_primary(host)
-        self.settle(primary)
-        if primary.code == SplitBrainError.exit_code and not self.running(peer):
-            if not self.ambiguity:
-                raise ViolationError("needless split brain: no override, clone, volume or state directory explains it")
-            self.discard(peer)
-        elif primary.code is not None and process.ask("info").get("paused"):
-            self.destroy(process)  # the other host has failed over
-        if primary.code is not None or primary.state() != "protected":
-            return f"the primary on {host.name} is {primary.state()}, exit code {primary.code}"
-        self.write()
+    def _require_ambiguity(self, refusal: str) -> None:
+        """Check that a repair needs an override or a `discard` only after a risky operation."""
+        if not self.ambiguity:
+            raise ViolationError(f"needless intervention: {' '.join(refusal.split())}")
+
+    def _by_keys(self) -> list[Machine]:
+        """Return the hosts, the one with most acknowledged keys first."""
+        return sorted(self.machines, key=lambda host: -len(self.keys(host) & self.ledger.acknowledged))
+
+    def _destroy_one(self, processes: list[GuestProcess]) -> str:
+        self.destroy(min(processes, key=lambda each: (not each.ask("info").get("paused"), len(self.keys(each.host)))))
+        return "two copies run"
+
+    def _verify(self, host: Machine) -> str:
+        """Check a guest that is reported as protected. Returns what is wrong, or "", which completes the repair."""
+        peer = self.other(host)
         self.audit()
         keys = self.keys(host) & self.ledger.acknowledged
+        if self.mode == "colo":
+            self.request(host, DIVERGE)  # the standby's volume changes only at a checkpoint
         if not wait(lambda: keys <= self.keys(peer)):
             return f"the guest is protected, and the volume on {peer.name} is missing acknowledged keys"
         if not self.ambiguity and (stale := self._current - keys):
             raise ViolationError(f"stale guest: {host.name} runs it without {len(stale)} acknowledged keys")
+        if self.mode == "colo":
+            wait(lambda: self.is_comparing(peer), SETTLE / 2)
+        if not self.write(SETTLE):
+            return "the guest is protected, and does not reply"
         self.audit()
-        self.ambiguity, self._current, self.unclean = "", set(keys), {host.name}
+        self._current, self.unclean = self.ledger.acknowledged & self.keys(host), {host.name}
+        self.counts["repairs after routine operations only"] += not self.ambiguity and bool(keys)
+        if not any(each.boot_name in self._tampered for each in self.machines):
+            self.ambiguity = ""
         for each in self.machines:
             self.ledger.reinstated(each.name)
         return ""
-
-    def _revive(self) -> str:
-        for host in self.machines:
-            if primary := self.primary(host):  # it waits for a guest that has exited
-                self.stop(primary, signal.SIGKILL)
-        for host in self.machines:
-            if (state := host.secondary_states().get(self.guest.uuid)) in FAILING_OVER:
-                if not wait(self.running, SETTLE / 2) and "`checkpointd discard" in self.force(host, "failover"):
-                    self.discard(host)
-                return f"the secondary on {host.name} is {state}"
-        if self.running():
-            return "the guest has just failed over"
-        hosts = sorted(self.machines, key=lambda host: -len(self.keys(host) & self.ledger.acknowledged))
-        best = self.boot(hosts[0])
-        if best.code is None or self.boot(hosts[1]).code is None:
-            return "the guest has just booted"
-        # The refusal names the command.
-        if advice := re.search(r"`checkpointd (failover|standalone) \S+ --force`", best.text()):
-            if "`checkpointd discard" in self.force(hosts[0], advice[1]):
-                self.discard(hosts[0])
-        elif "`checkpointd discard" in best.text():
-            self.discard(hosts[1])
-        return f"the guest does not boot: {best.text().strip()}"

@@ -5,113 +5,155 @@ The operator is careless. Overrides, discards and cold starts go to either host,
 
 from __future__ import annotations
 
+import datetime as dt
+import filecmp
 import os
 import random
+import re
 import shutil
 import signal
-import sys
 import time
 from collections import Counter
 from contextlib import suppress
+from functools import partial
+from itertools import product
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from checkpointd.util import failpoints
+from tests.support.chaos.operators import instrumentation
+from tests.support.chaos.operators.cluster_site import ClusterSite
 from tests.support.chaos.operators.deployment import CLONE, NAMESPACE
 from tests.support.chaos.operators.machines import is_gone
+from tests.support.chaos.operators.pair_site import PairSite
 from tests.support.chaos.operators.site import (
     DISK_MAX,
     DISK_STEP,
-    FAILING_OVER,
+    PRIMARY,
+    PROMOTING,
+    SECONDARY,
+    SECONDARY_VM,
     SETTLE,
     START_TIMEOUT,
-    Site,
+    WITH_REPLICA,
     ViolationError,
+    files_in,
+    restore,
     wait,
 )
 from tests.support.processes import state_of
+from tests.support.rigs.fork_server import ForkServer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
 
     from tests.support.chaos.operators.machines import Machine
 
     Operations = dict[str, tuple[int, Callable[[Machine], bool]]]  # by name: the weight, and the method
 
-ROUND = 80  # operations on one guest, whose store holds 4,096 keys
-REPAIR_AFTER = (3, 14)  # least and most operations between two repairs
-ROUTINE_SHARE = 0.3  # of the periods between two repairs, without risky operations: every cold start is checked then
+CONFIGURATIONS = ("pair-remus", "pair-colo", "cluster-remus", "cluster-colo")
+ROUND = 42  # operations on one guest, whose store holds 4,096 keys
+ROUTINE = 12  # the first operations of a round include no risky one, so that no repair may need an override
+REPAIR_AFTER = (2, 7)  # least and most operations between two repairs
 BACKUP_SHARE = 0.2  # of the operations, before which a host's state directory and volume are backed up
+GUEST_FILE_WEIGHT = 6  # how much more often a state file of the guest is chosen than a lock or one of the host
 RESYNC_FRAMES = 8  # the primary is stopped at one of its first so many frames; a resync and a first epoch have more
-PLANTED = f"""#!{sys.executable}
-import sys
-from checkpointd.ha import arbiter
-from checkpointd.cli.main import main
-arbiter.ancestry = lambda target, source: arbiter.Ancestry.ANCESTOR
-sys.exit(main())
-"""
+SEQUENCE_SHARE = 0.6  # of the periods with risky operations, which follow one of SEQUENCES
+# Each lets the older copy run, which independent choices rarely do. A step is a pattern of operations, and their host:
+# the guest's owner at the start, or its peer. A step that does not apply is skipped.
+OWNER, PEER = 0, 1
+_FORCE_PEER = (("`failover", PEER), ("cold-start", PEER))
+_RESTORE = "restore a volume|unused volume"
+SEQUENCES = (
+    (("down during a resync", OWNER), *_FORCE_PEER),
+    (("during a resync", OWNER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
+    (("under the guest", OWNER), ("kill the primary", OWNER), ("start the primary", OWNER), ("guest down$", OWNER)),
+    (("under the secondary", PEER), ("power|both VMs", OWNER), *_FORCE_PEER),
+    (("guest down$", OWNER), (_RESTORE, OWNER), ("delete a state file", OWNER)),
+    (("guest down$|kill the primary", OWNER), (_RESTORE, OWNER), ("state file", OWNER), ("state file", PEER)),
+    (("power|both VMs", OWNER), *_FORCE_PEER, ("guest down$", PEER), ("a state", PEER)),
+    (("kill the primary|both VMs", OWNER), ("power", OWNER), ("a state", PEER), ("boot a host", PEER), *_FORCE_PEER),
+    (("guest down$", OWNER), (_RESTORE, PEER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
+)
 
 
 class StorageCampaign:
     """One seed. Each operation takes a host, and returns False, with nothing done, if it does not apply there."""
 
-    def __init__(self, directory: Path, seed: int, log: Callable[[str], None], *, plant: bool = False) -> None:
-        """`plant`: run a checkpointd that ignores ancestry, and stop at the first lost write."""
+    def __init__(
+        self, directory: Path, configuration: str, seed: int, log: Callable[[str], None], *, plant: bool = False
+    ) -> None:
+        """`configuration`: one of CONFIGURATIONS. `plant`: permit every overwrite, and stop at the first lost write."""
         self._began = time.monotonic()
-        self._seed, self._plant = seed, plant
+        self._configuration, self._seed, self._plant = configuration, seed, plant
         self._output = log
-        self._random = random.Random(f"storage {seed}")
+        self._random = random.Random(f"storage {configuration} {seed}")
         self._backups = directory / "backups"
         self._counts: Counter[str] = Counter()
-        self.site = Site(directory, self._log)
-        if plant:
-            planted = directory / "checkpointd"
-            planted.write_text(PLANTED)
-            planted.chmod(0o700)
-            for host in self.site.machines:
-                host.executable = planted
+        setup = [instrumentation.prepare, *[instrumentation.plant_bug] * plant]
+        self._forks = ForkServer(instrumentation.CONSTANTS, setup)
+        kind, mode = configuration.split("-")
+        self.site = site = (PairSite if kind == "pair" else ClusterSite)(directory, self._log, mode, self._forks)
         self._routine: Operations = {
-            "cold-start the guest": (16, self._cold_start),
-            "shut the guest down": (5, self._shut_down),
-            "reboot the guest": (2, self._reboot),
-            "kill the guest's process": (3, self._kill_guest),
-            "start the primary": (24, self._protect),
-            "stop or kill the primary": (6, self._stop_primary),
-            "stop or kill the secondary": (2, self._stop_secondary),
-            "cut a host's power": (3, self._cut_power),
-            "boot a host, or start its secondary": (24, self._power_on),
-            "cut the link, with or without a working fence": (2, self._cut_link),
-            "grow a volume": (2, self._grow_volume),
-            "kill one host or both during a resync": (8, self._interrupt_resync),
+            "cold-start the guest": (8, self._cold_start),
+            "shut the guest down": (6, self._shut_down),
+            "reboot the guest": (4, self._reboot),
+            "kill the guest's process": (4, self._kill_guest),
+            "stop or kill the primary": (6, partial(self._stop, PRIMARY)),
+            "stop or kill the secondary": (2, partial(self._stop, SECONDARY)),
+            "cut a host's power": (4, self._cut_power),
+            "boot a host, or start its services": (50, site.power_on),
+            "cut the link, with or without a working fence": (1, self._cut_link),
+            "kill one host or both during a resync": (6, self._interrupt_resync),
+            "shut the guest down during a resync": (8, self._shut_down_in_resync),
         }
         # After one of these, checkpointd may be unable to determine which copy is current (Site.ambiguity).
         self._risky: Operations = {
-            "`failover --force`": (6, lambda host: self._force(host, "failover")),
-            "`standalone --force`": (5, lambda host: self._force(host, "standalone")),
-            "`discard`": (2, self._discard),
-            "lose a state directory": (2, self._lose_state),
-            "restore a state directory from a backup": (3, self._restore_state),
-            "replace a volume by a blank one or a backup": (3, self._replace_volume),
-            "overwrite a volume in place with a backup": (4, self._overwrite_volume),
-            "start a clone, and protect it": (2, self._clone),
+            "`failover --force`": (5, lambda host: self._force(host, "failover")),
+            "`standalone --force`": (3, lambda host: self._force(host, "standalone")),
+            "`disk accept`": (1, self._accept),
+            "`discard`": (1, self._discard),
+            "lose a state directory": (1, self._lose_state),
+            "restore a state directory from a backup": (2, self._restore_state),
+            "delete a state file": (7, self._delete_file),
+            "roll a state file back in place": (5, partial(self._roll_back_file, in_place=True)),
+            "roll a state file back by replacement": (4, partial(self._roll_back_file, in_place=False)),
+            "replace the volume under the guest": (7, partial(self._replace_volume, "guest")),
+            "replace the volume under the secondary": (9, partial(self._replace_volume, "secondary")),
+            "replace an unused volume": (2, partial(self._replace_volume, "")),
+            "restore a volume in place": (4, self._overwrite_volume),
         }
+        if mode == "colo":
+            self._routine["lose both VMs"] = (20, self._lose_both_vms)
+        if isinstance(site, PairSite):
+            self._routine["start the primary"] = (24, partial(self._protect, site))
+            self._routine["grow a volume"] = (1, self._grow_volume)
+            self._risky["start a clone, and protect it"] = (1, partial(self._clone, site))
+        elif isinstance(site, ClusterSite):
+            self._routine["cold-start the guest"] = (3, self._cold_start)
+            self._routine["`start`"] = (6, partial(self._start, site))
+            self._routine["`switchover`"] = (5, partial(self._switch_over, site))
 
     def _log(self, text: str) -> None:
-        self._output(f"{time.monotonic() - self._began:8.2f} {text}")
+        self._output(f"{dt.datetime.now(dt.UTC).time().isoformat('milliseconds')} {text}")
 
     def run(self, operations: int) -> dict[str, Any]:
         """Perform so many operations, and return the result. A violation ends its round, and a new guest follows."""
         violations: list[str] = []
         while self._counts.total() < operations:
+            done = self._counts.total()
             try:
-                self._round(min(operations, self._counts.total() + ROUND))
+                self._round(min(operations, done + ROUND))
             except ViolationError as error:
                 violations.append(f"{error} (operation {self._counts.total()})")
                 self._log(f"VIOLATION: {violations[-1]}")
-                if not self._counts or (self._plant and str(error).startswith("lost write")):
+                if self._counts.total() == done or (self._plant and str(error).startswith("lost write")):
                     break
         self.site.close()
+        self._forks.close()
         violations += [f"traceback: {text}" for host in self.site.machines for text in host.tracebacks()]
         return {
+            "configuration": self._configuration,
             "seed": self._seed,
             "seconds": time.monotonic() - self._began,
             "operations": dict(self._counts),
@@ -123,24 +165,43 @@ class StorageCampaign:
         self._log("a new guest")
         shutil.rmtree(self._backups, ignore_errors=True)
         self.site.reset()
-        while (left := end - self._counts.total()) > 0:
-            operations = self._routine if self._random.random() < ROUTINE_SHARE else self._routine | self._risky
-            for _ in range(min(left, self._random.randint(*REPAIR_AFTER))):
-                self._operate(operations)
+        risky_from = self._counts.total() + ROUTINE
+        while self._counts.total() < end:
+            for host in self.site.machines:
+                self._back_up(host)
+            self.site.write()
+            for operations, hosts in self._plan(risky=self._counts.total() >= risky_from):
+                if self._counts.total() < end:
+                    self._operate(operations, hosts)
             self._log("repair")
             self.site.repair()
             self.site.counts["repairs back to `protected`"] += 1
 
-    def _operate(self, operations: Operations) -> None:
-        site, names = self.site, list(operations)
+    def _plan(self, *, risky: bool) -> list[tuple[Operations, list[Machine]]]:
+        """Return the choices for each operation until the next repair."""
+        operations = self._routine | self._risky if risky else self._routine
+        hosts = sorted(self.site.machines, key=lambda host: not self.site.running(host))
+        if not risky or self._random.random() >= SEQUENCE_SHARE:
+            return [(operations, hosts)] * self._random.randint(*REPAIR_AFTER)
+        return [
+            ({name: each for name, each in operations.items() if re.search(pattern, name)}, [hosts[role]])
+            for pattern, role in self._random.choice(SEQUENCES)
+        ]
+
+    def _operate(self, operations: Operations, hosts: list[Machine]) -> None:
+        """Perform one of these operations on one of these hosts, if any applies."""
+        site = self.site
         if self._random.random() < BACKUP_SHARE:
             self._back_up(self._random.choice(site.machines))
         site.write(timeout=0)  # in flight during the operation
-        while True:
-            (name,) = self._random.choices(names, [weight for weight, _ in operations.values()])
-            host = self._random.choice(site.machines)
+        # A random order, in which each choice is first in proportion to its weight.
+        for name, host in sorted(
+            product(operations, hosts), key=lambda each: self._random.expovariate(operations[each[0]][0])
+        ):
             if operations[name][1](host):
                 break
+        else:
+            return
         self._counts[name] += 1
         running = [process.host.name for process in site.running()]
         keys = [len(site.keys(each)) for each in site.machines]
@@ -154,13 +215,8 @@ class StorageCampaign:
     def _maybe_await_failover(self, lost: Machine) -> None:
         """Let the other host fail over, or race with it."""
         site, peer = self.site, self.site.other(lost)
-        if self._coin() and peer.secondary_states().get(site.guest.uuid) in (
-            "standby",
-            "probing",
-            "fencing",
-            "promoting",
-        ):
-            wait(lambda: site.running(peer), SETTLE / 2)
+        if self._coin() and site.replica(peer).get("state") in PROMOTING:
+            wait(lambda: site.running(peer))
 
     # ------------------------------------------------------------ the guest and its daemons
 
@@ -174,13 +230,13 @@ class StorageCampaign:
         site = self.site
         if not (processes := site.running(host)):
             return False
-        primary = site.primary(host)
+        primaries = site.pids(host, PRIMARY)
         site.request(host, verb)
         wait(lambda: site.running(host) != processes, SETTLE / 2)
         if verb == "reboot":
             wait(lambda: site.running(host), SETTLE / 2)
             return True
-        wait(lambda: not primary or primary.code is not None, SETTLE / 4)
+        wait(lambda: all(map(is_gone, primaries)), SETTLE / 2)
         if wait(lambda: is_gone(processes[0].pid), SETTLE / 4) and host.on:
             site.unclean.discard(host.name)
         return True
@@ -195,21 +251,45 @@ class StorageCampaign:
         self._maybe_await_failover(host)
         return True
 
-    def _protect(self, host: Machine) -> bool:
-        if not self.site.running(host) or self.site.primary(host):
+    def _lose_both_vms(self, host: Machine) -> bool:
+        """After replies that no checkpoint contains, kill the secondary VM, and the guest or its host."""
+        site, peer = self.site, self.site.other(host)
+        if not (processes := site.running(host)) or not site.is_comparing(peer):
             return False
-        self.site.settle(self.site.start_primary(host))
+        site.write()
+        primaries = site.pids(host, PRIMARY)
+        for pid in primaries:
+            host.signal(pid, signal.SIGSTOP)  # or it would take a checkpoint at once
+        ahead = (site.keys(host) & site.ledger.acknowledged) - site.keys(peer)
+        site.counts["losses of both VMs with confirmed writes after the last checkpoint"] += bool(ahead)
+        site.end(peer, SECONDARY_VM, signal.SIGKILL)
+        if self._coin():
+            host.cut_power()
+        for pid in (processes[0].pid, *primaries):
+            host.signal(pid, signal.SIGKILL)
+        self._maybe_await_failover(host)
         return True
 
-    def _stop_primary(self, host: Machine) -> bool:
-        if primary := self.site.primary(host):
-            self.site.stop(primary, self._random.choice((signal.SIGTERM, signal.SIGTERM, signal.SIGKILL)))
-        return primary is not None
+    def _protect(self, site: PairSite, host: Machine) -> bool:
+        if not site.running(host) or site.primary(host):
+            return False
+        site.settle(site.start_primary(host))
+        return True
 
-    def _stop_secondary(self, host: Machine) -> bool:
-        if secondary := self.site.secondary(host):
-            self.site.stop(secondary, self._random.choice((signal.SIGTERM, signal.SIGKILL)))
-        return secondary is not None
+    def _start(self, site: ClusterSite, host: Machine) -> bool:
+        if not host.on or site.running() or site.is_partitioned:
+            return False
+        site.ask_agents(host, "start")
+        return True
+
+    def _switch_over(self, site: ClusterSite, host: Machine) -> bool:
+        if not site.is_protected(host) or site.is_partitioned:
+            return False
+        site.ask_agents(host, "switchover")
+        return True
+
+    def _stop(self, daemon: str, host: Machine) -> bool:
+        return self.site.end(host, daemon, self._random.choice((signal.SIGTERM, signal.SIGKILL)))
 
     def _cut_power(self, host: Machine) -> bool:
         if not host.on:
@@ -220,40 +300,50 @@ class StorageCampaign:
             self._maybe_await_failover(host)
         return True
 
-    def _power_on(self, host: Machine) -> bool:
-        if host.on and self.site.secondary(host):
-            return False
-        self.site.power_on(host)
-        return True
-
     def _cut_link(self, host: Machine) -> bool:
         """Cut the link until the next repair, or the host's next boot."""
         if not host.on or self.site.is_partitioned:
             return False
         self.site.switch.fail(self._random.choice((0.0, START_TIMEOUT)))
         self.site.partition(host)
-        time.sleep(self._random.choice((0.0, 0.8)))  # s; less or more than the heartbeat timeout
+        time.sleep(self._random.choice((0.0, 1.5)))  # s; less or more than the heartbeat timeout
         return True
+
+    def _can_resync(self, host: Machine) -> bool:
+        site, peer = self.site, self.site.other(host)
+        return bool(site.running(host) and site.pids(peer, SECONDARY)) and not (
+            site.running(peer) or site.is_partitioned
+        )
 
     def _interrupt_resync(self, host: Machine) -> bool:
         """Let the guest write without protection, stop its next primary within the resync, and cut the power."""
         site, peer = self.site, self.site.other(host)
-        if not (site.running(host) and site.secondary(peer)) or site.running(peer) or site.is_partitioned:
+        if not self._can_resync(host):
             return False
-        if old := site.primary(host):
-            site.stop(old)
-        for _ in range(3):
-            site.write()
+        site.begin_resync(host, {failpoints.ENVIRONMENT: f"send.frame@{self._random.randint(2, RESYNC_FRAMES)}=stop"})
         before = site.keys(peer)
-        primary = site.start_primary(host, faults=f"send.frame@{self._random.randint(2, RESYNC_FRAMES)}=stop")
-        wait(lambda: primary.code is not None or primary.state(), START_TIMEOUT)
-        wait(lambda: primary.code is not None or state_of(primary.pid) == "T")
-        site.counts["kills that hit a resync"] += primary.state() == "syncing" and state_of(primary.pid) == "T"
-        written = wait(lambda: primary.code is not None or site.keys(peer) != before, 0.2) and primary.code is None
-        site.counts["kills that hit a partly overwritten volume"] += written and site.keys(peer) != site.keys(host)
+        if wait(lambda: "T" in map(state_of, site.pids(host, PRIMARY)), 1.5 * SETTLE):
+            site.counts["kills that hit a resync"] += site.replica(peer).get("state") == "syncing"
+            written = wait(lambda: site.keys(peer) != before, 0.2)
+            site.counts["kills that hit a partly overwritten volume"] += written and site.keys(peer) != site.keys(host)
+        site.configure_next_primary(host, {})
         for victim in self._random.choice(([host], [peer], [host, peer])):
             victim.cut_power()
-        primary.signal(signal.SIGKILL if state_of(primary.pid) != "T" else signal.SIGCONT)
+        for pid in site.pids(host, PRIMARY):
+            host.signal(pid, signal.SIGCONT if state_of(pid) == "T" else signal.SIGKILL)
+        return True
+
+    def _shut_down_in_resync(self, host: Machine) -> bool:
+        """Let the guest write without protection, and shut it down during a slow resync."""
+        site, peer = self.site, self.site.other(host)
+        if not self._can_resync(host):
+            return False
+        site.begin_resync(host, {"CHECKPOINTD_RESYNC_RATE": "1MiB"})
+        if wait(lambda: host.status("primary").get("state") == "syncing", 1.5 * SETTLE):
+            time.sleep(self._random.random())  # s; the resync takes three
+            site.counts["shutdowns that hit a resync"] += site.replica(peer).get("state") == "syncing"
+        site.configure_next_primary(host, {})
+        self._shut_down(host)
         return True
 
     # ------------------------------------------------------------ overrides
@@ -262,6 +352,12 @@ class StorageCampaign:
         if not host.on:
             return False
         self.site.force(host, command)
+        return True
+
+    def _accept(self, host: Machine) -> bool:
+        if not host.on:
+            return False
+        self.site.accept(host)
         return True
 
     def _discard(self, host: Machine) -> bool:
@@ -274,8 +370,10 @@ class StorageCampaign:
 
     def _back_up(self, host: Machine) -> None:
         site, backup = self.site, self._backups / host.name / str(self._counts.total())
+        if backup.exists():
+            return
         try:
-            shutil.copytree(site.state(host), backup / "state")
+            shutil.copytree(host.state_dir, backup / "state")
             shutil.copy(site.volume(host), backup / "volume")
         except OSError:  # a file was missing, or was replaced meanwhile
             shutil.rmtree(backup, ignore_errors=True)
@@ -288,7 +386,7 @@ class StorageCampaign:
         """Remove the state with the host off, or under its running daemons."""
         if self._coin():
             host.cut_power()
-        self.site.ambiguity = "a lost state directory"
+        self.site.tamper(host, "a lost state directory")
         shutil.rmtree(self.site.state(host), ignore_errors=True)
         return True
 
@@ -300,42 +398,63 @@ class StorageCampaign:
         self.site.ambiguity = "a restored state directory"
         if self._coin():
             shutil.rmtree(self.site.state(host), ignore_errors=True)
-        shutil.copytree(backup / "state", self.site.state(host), dirs_exist_ok=True)
+        shutil.copytree(backup / "state", host.state_dir, dirs_exist_ok=True)
         return True
 
-    def _is_idle(self, host: Machine) -> bool:
-        """Return whether a host has a volume on which the guest neither runs nor is about to."""
+    def _choose_file(self, host: Machine, names: list[Path]) -> Path:
+        """Choose the state file to change: with the host off, or under its running daemons."""
         site = self.site
-        state = host.secondary_states().get(site.guest.uuid)
-        failover = state in FAILING_OVER and not (state == "standby" and site.primary(site.other(host)))
-        return site.volume(host).exists() and not failover and not site.running(host)
+        of_guest = [each for each in names if site.guest.uuid in each.name and "lock" not in str(each)]
+        (name,) = self._random.choices(names, [GUEST_FILE_WEIGHT if each in of_guest else 1 for each in names])
+        if self._coin():
+            host.cut_power()
+        self._log(f"  {host.name} ({'on' if host.on else 'off'}): {name}")
+        site.tamper(host, "a deleted or restored state file")
+        kind = f"`{name.name.replace(site.guest.uuid, 'UUID')}`" if name in of_guest else "keys, locks and others"
+        site.counts[f"state files changed: {kind}"] += 1
+        return name
 
-    def _replace_volume(self, host: Machine) -> bool:
-        """Rename another file over the volume, also under a running secondary."""
-        if not self._is_idle(host):
+    def _delete_file(self, host: Machine) -> bool:
+        if names := files_in(host.state_dir):
+            (host.state_dir / self._choose_file(host, names)).unlink(missing_ok=True)
+        return bool(names)
+
+    def _roll_back_file(self, host: Machine, *, in_place: bool) -> bool:
+        """Restore one state file that has changed or disappeared since a backup."""
+        if (backup := self._backup_of(host)) is None:
             return False
-        backup = self._backup_of(self._random.choice(self.site.machines)) if self._coin() else None
-        new = self.site.volume(host).with_name("new")
-        if backup:
-            shutil.copy(backup / "volume", new)
-        with new.open("ab") as file:
-            file.truncate(self.site.size)
-        self.site.ambiguity = "a replaced volume"
-        self.site.destroy_volume(host, new.replace)
+        old = backup / "state"
+        _, changed, missing = filecmp.cmpfiles(old, host.state_dir, list(map(str, files_in(old))), shallow=False)
+        if names := list(map(Path, changed + missing)):
+            name = self._choose_file(host, names)
+            restore(host.state_dir / name, (old / name).read_bytes(), in_place=in_place)
+        return bool(names)
+
+    def _user_of_volume(self, host: Machine) -> str:
+        """Return "guest", "secondary" or ""."""
+        if self.site.replica(host).get("state") in WITH_REPLICA:
+            return "secondary"
+        return "guest" if self.site.running(host) else ""
+
+    def _replace_volume(self, user: str, host: Machine) -> bool:
+        """Rename another file over the volume: a blank one, a copy of it, or a backup of either host."""
+        site = self.site
+        if not site.volume(host).exists() or self._user_of_volume(host) != user:
+            return False
+        backups = [backup / "volume" for each in site.machines if (backup := self._backup_of(each))]
+        source = self._random.choice([Path(os.devnull), site.volume(host), *backups])
+        self._log(f"  {host.name}: replaced by {source}")
+        site.change_volume(host, source.read_bytes(), in_place=False)
         return True
 
     def _overwrite_volume(self, host: Machine) -> bool:
-        """Write a backup to the volume with `dd`, after a power cut has stopped all processes of the host."""
-        if not self._is_idle(host) or not (backup := self._backup_of(host)):
+        """Write a backup to the volume with `dd`. If the volume may be in use, a power cut ends that first."""
+        site = self.site
+        if not site.volume(host).exists() or not (backup := self._backup_of(host)):
             return False
-
-        def overwrite(volume: Path) -> None:
-            with volume.open("r+b") as file:
-                file.write((backup / "volume").read_bytes())
-
-        host.cut_power()
-        self.site.ambiguity = "an overwritten volume"
-        self.site.destroy_volume(host, overwrite)
+        if self._user_of_volume(host) or site.running() or host.running("agent") or self._coin():
+            host.cut_power()
+        site.change_volume(host, (backup / "volume").read_bytes(), in_place=True)
         return True
 
     def _grow_volume(self, host: Machine) -> bool:
@@ -349,11 +468,11 @@ class StorageCampaign:
         os.truncate(site.volume(host), site.size)
         return True
 
-    def _clone(self, host: Machine) -> bool:
+    def _clone(self, site: PairSite, host: Machine) -> bool:
         """Run and protect a guest with the same UUID: with a blank disk, a copy of a volume, or a copy of the state
         too. Its own writes are not in the ledger, and its volume does not count as a copy of the guest's.
         """
-        site, origin = self.site, self._random.choice(self.site.machines)
+        origin = self._random.choice(site.machines)
         if not host.on:
             return False
         volumes, state = host.volumes / CLONE, site.state(host) / CLONE

@@ -1,0 +1,55 @@
+"""How the storage operator's checkpointd differs from an installed one. The functions run in the fork server."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+from unittest.mock import patch
+
+from checkpointd.cli import primary
+from checkpointd.daemon.units import SECOND
+from checkpointd.ha import arbiter
+from checkpointd.util import failpoints
+from tests.support.processes import until
+from tests.support.rigs.fork_server import preload
+
+if TYPE_CHECKING:
+    import argparse
+
+# In a host's /run: further environment variables for the next primary there. While it is `null`, that primary waits.
+NEXT_PRIMARY = "next-primary.json"
+# Shorter waits, on which no guarantee depends. COLO does not fall back to Remus because the machine is busy.
+CONSTANTS = {
+    "checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30,
+    "checkpointd.ha.start_gate.CONNECT_TIMEOUT": 1.0,
+    "checkpointd.cluster.machine.reconciler.PEER_GRACE": 4 * SECOND,
+    "checkpointd.cluster.machine.reconciler.PROCESS_LIMIT": 15 * SECOND,
+    "checkpointd.cluster.machine.reconciler.FAILURE_MEMORY": 0,  # so that no back-off grows
+    "checkpointd.cluster.machine.reconciler.RETRY_FIRST": SECOND,
+}
+
+
+def prepare() -> None:
+    """Load the remaining modules, and apply NEXT_PRIMARY, which also reaches a primary that an agent starts."""
+    preload("checkpointd.admin", "checkpointd.cluster", "checkpointd.daemon", "checkpointd.ha", "checkpointd.preflight")
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    original, file = primary.run, Path("/run", NEXT_PRIMARY)
+
+    def run(args: argparse.Namespace) -> int:
+        with suppress(FileNotFoundError):
+            until(lambda: file.read_bytes() != b"null", "the variables")
+            os.environ.update(json.loads(file.read_bytes()))
+            file.unlink()
+            failpoints.arm(os.environ.get(failpoints.ENVIRONMENT, ""))
+        return original(args)
+
+    patch.object(primary, "run", run).start()
+
+
+def plant_bug() -> None:
+    """Permit every overwrite."""
+    patch.object(arbiter, "may_overwrite", return_value=None).start()
