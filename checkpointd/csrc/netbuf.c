@@ -57,6 +57,7 @@ struct ck_netbuf {
     struct ck_output output;
     struct tap taps[CK_NETBUF_TAPS];
     uint32_t last;      /* number of the most recently added tap */
+    int64_t closed_ns[2];   /* when the last two epochs were closed, newest first; CLOCK_REALTIME, as in timestamps */
 
     uint64_t round;     /* incremented to synchronise with the threads */
     int reader_wake;           /* eventfd that wakes the reader; the transmitter uses the ring's */
@@ -113,6 +114,22 @@ static void insert_tag(struct virtio_net_hdr_v1 *header, uint8_t *frame, const s
         header->hdr_len = (uint16_t)(header->hdr_len + VLAN_TAG);
 }
 
+static int64_t to_ns(struct timespec time)
+{
+    return (int64_t)time.tv_sec * 1000000000 + time.tv_nsec;
+}
+
+/* Return the epoch that was open at that time; 0: unknown. With a later epoch, the secondary VM would get input that
+ * its checkpoint has processed. A concurrent close can only make the result too early, which costs a checkpoint. */
+static uint64_t epoch_at(struct ck_netbuf *netbuf, int64_t time_ns)
+{
+    uint64_t open = LOAD(netbuf->state.open_epoch);
+
+    if (time_ns > LOAD(netbuf->closed_ns[0]))
+        return open;
+    return time_ns > LOAD(netbuf->closed_ns[1]) ? open - 1 : 0;
+}
+
 static void read_capture(struct ck_netbuf *netbuf, const struct tap *tap, int fd)
 {
     for (int i = 0; i < BURST; i++) {
@@ -121,7 +138,8 @@ static void read_capture(struct ck_netbuf *netbuf, const struct tap *tap, int fd
         uint8_t *frame = netbuf->input + sizeof header + VLAN_TAG;
         struct iovec parts[] = { { &header, sizeof(struct virtio_net_hdr) }, { frame, FRAME_MAX - sizeof header } };
         struct tpacket_auxdata aux = { 0 };
-        union { struct cmsghdr header; uint8_t bytes[CMSG_SPACE(sizeof aux)]; } control;
+        struct timespec arrival = { 0 };
+        union { struct cmsghdr header; uint8_t bytes[CMSG_SPACE(sizeof aux) + CMSG_SPACE(sizeof arrival)]; } control;
         struct msghdr message = {
             .msg_iov = parts, .msg_iovlen = 2, .msg_control = &control, .msg_controllen = sizeof control
         };
@@ -134,15 +152,22 @@ static void read_capture(struct ck_netbuf *netbuf, const struct tap *tap, int fd
             continue;
         size_t bytes = (size_t)n - parts[0].iov_len;
 
-        if (CMSG_FIRSTHDR(&message))
-            memcpy(&aux, CMSG_DATA(&control.header), sizeof aux);
+        for (struct cmsghdr *each = CMSG_FIRSTHDR(&message); each; each = CMSG_NXTHDR(&message, each))
+            if (each->cmsg_level == SOL_PACKET && each->cmsg_type == PACKET_AUXDATA)
+                memcpy(&aux, CMSG_DATA(each), sizeof aux);
+            else if (each->cmsg_level == SOL_SOCKET && each->cmsg_type == SCM_TIMESTAMPNS)
+                memcpy(&arrival, CMSG_DATA(each), sizeof arrival);
+        uint64_t epoch = epoch_at(netbuf, to_ns(arrival));
+
+        if (!epoch)
+            continue;
         if (aux.tp_status & TP_STATUS_VLAN_VALID) {
             frame -= VLAN_TAG;
             bytes += VLAN_TAG;
             insert_tag(&header, frame, &aux);
         }
         memcpy(frame - sizeof header, &header, sizeof header);
-        ck_packet_ring_mirror_input(netbuf->ring, tap->interface, frame - sizeof header,
+        ck_packet_ring_mirror_input(netbuf->ring, tap->interface, epoch, frame - sizeof header,
                                     (uint32_t)(sizeof header + bytes));
     }
 }
@@ -331,7 +356,14 @@ uint64_t ck_netbuf_dropped(struct ck_netbuf *netbuf, uint32_t number)
 
 static int output_close(void *self, uint64_t *closed)
 {
-    *closed = ck_packet_ring_close_epoch(&((struct ck_netbuf *)self)->state);
+    struct ck_netbuf *netbuf = self;
+    struct timespec now;
+
+    /* In the reverse order of the loads in epoch_at(). */
+    clock_gettime(CLOCK_REALTIME, &now);
+    STORE(netbuf->closed_ns[1], LOAD(netbuf->closed_ns[0]));
+    STORE(netbuf->closed_ns[0], to_ns(now));
+    *closed = ck_packet_ring_close_epoch(&netbuf->state);
     return 0;
 }
 

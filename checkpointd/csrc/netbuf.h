@@ -42,7 +42,8 @@ void ck_netbuf_remove(struct ck_netbuf *netbuf, uint32_t number);
 /* See ck_packet_ring_set_mirror(). */
 void ck_netbuf_set_mirror(struct ck_netbuf *netbuf, int fd);
 /* Close the capture socket of a tap, if any, and take ownership of `fd`; -1: none. It is a non-blocking packet socket
- * with PACKET_VNET_HDR and PACKET_AUXDATA. Its frames are mirrored as the guest's input, in the format of a tap. */
+ * with PACKET_VNET_HDR, PACKET_AUXDATA and SO_TIMESTAMPNS. Its frames are mirrored as the guest's input, in the format
+ * of a tap. */
 void ck_netbuf_set_capture(struct ck_netbuf *netbuf, uint32_t number, int fd);
 /* Return the number of dropped frames of a tap. */
 uint64_t ck_netbuf_dropped(struct ck_netbuf *netbuf, uint32_t number);

@@ -227,11 +227,14 @@ static void mirror(struct ck_packet_ring *ring, struct ck_mirror_record record, 
     ADD(ring->mirror_users, -1u);
 }
 
-void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, const void *data, uint32_t bytes)
+void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, uint64_t epoch, const void *data,
+                                 uint32_t bytes)
 {
-    if (LOAD(ring->mirroring))
-        mirror(ring, (struct ck_mirror_record){ CK_MIRROR_INPUT, interface, bytes, LOAD(ring->state->open_epoch), 0 },
-               data);
+    if (!LOAD(ring->mirroring))
+        return;
+    if (!epoch)
+        epoch = LOAD(ring->state->open_epoch);
+    mirror(ring, (struct ck_mirror_record){ CK_MIRROR_INPUT, interface, bytes, epoch, 0 }, data);
 }
 
 /* ---- the writer ---- */

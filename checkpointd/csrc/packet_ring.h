@@ -105,7 +105,9 @@ struct ck_mirror_record {
  *
  * Any thread may call this while frames are written, but only one at a time. */
 void ck_packet_ring_set_mirror(struct ck_packet_ring *ring, int fd);
-/* Mirror a frame that the guest receives. Does nothing without a mirror. Any thread may call this. Never blocks. */
-void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, const void *data, uint32_t bytes);
+/* Mirror a frame that the guest receives. `epoch` was open when it arrived; 0: it arrives now. Does nothing without a
+ * mirror. Any thread may call this. Never blocks. */
+void ck_packet_ring_mirror_input(struct ck_packet_ring *ring, uint16_t interface, uint64_t epoch, const void *data,
+                                 uint32_t bytes);
 
 #endif

@@ -15,7 +15,7 @@ HEADER: Final = 10  # bytes before each frame: struct virtio_net_hdr, which is t
 _RECEIVE_BUFFER: Final = 8 << 20  # bytes; 60 ms at 1 Gb/s, for a reader that waits for a CPU
 
 # <asm-generic/socket.h>, <linux/if_packet.h> and <linux/if_ether.h>
-_SO_ATTACH_FILTER, _SO_RCVBUFFORCE = 26, 33
+_SO_ATTACH_FILTER, _SO_RCVBUFFORCE, _SO_TIMESTAMPNS = 26, 33, 35
 _SOL_PACKET, _PACKET_AUXDATA, _PACKET_VNET_HDR = 263, 8, 15
 _ETH_P_ALL: Final = 3
 
@@ -42,6 +42,7 @@ def open_capture(name: str) -> int:
             capture.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
         capture.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
         capture.setsockopt(_SOL_PACKET, _PACKET_AUXDATA, 1)
+        capture.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
         capture.bind((name, _ETH_P_ALL))
         return capture.detach()
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import select
 import socket
 import struct
+import time
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.net import isolated_port, state, tc
+from checkpointd._native import ffi
+from checkpointd.net import isolated_port, packet_socket, state, tc
 from checkpointd.net.buffer import NetworkOutput
 from checkpointd.net.isolated_port import IsolatedPort
 from checkpointd.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 PATIENCE = 60  # s
 PLAIN = bytes(tc.HEADER)  # the header of a frame without offloads
 SOL_PACKET, PACKET_VNET_HDR = 263, 15
+SO_TIMESTAMPNS = 35
 SEGMENT, PAYLOAD = 1000, bytes(range(250)) * 240  # a GSO frame of 60 segments
 
 
@@ -107,6 +110,36 @@ def test_mirror_has_input_and_output_once_and_vouched_prefix_is_released(
     output.close_mirror()
     until(lambda: not mirror.recv(MAX_RECORD), "the end of the mirror")
     assert len(Path("/proc/thread-self/net/packet").read_text(encoding="ascii").splitlines()) == 1, "no capture is left"
+
+
+def test_input_that_is_read_after_a_checkpoint_keeps_its_epoch(
+    output: NetworkOutput, guest: socket.socket, client: socket.socket
+) -> None:
+    """In a later epoch, the secondary VM would execute a datagram that its checkpoint has executed already."""
+
+    def is_stamped_on_arrival() -> bool:  # the kernel enables timestamps asynchronously
+        client.send(to_guest(b"stamp"))
+        select.select([guest], [], [], PATIENCE)
+        now = time.time_ns()
+        seconds, nanoseconds = struct.unpack("ll", guest.recvmsg(MAX_RECORD, 64)[1][0][2])
+        return bool(seconds * 10**9 + nanoseconds < now)
+
+    guest.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
+    until(is_stamped_on_arrival, "timestamps")
+    capture, table = packet_socket.open_capture("vif1.0"), ffi.cast("struct ck_output *", output.table or 0)
+    for text in (b"1", b"2"):
+        client.send(to_guest(text))
+        while next_text(guest) != text:
+            pass
+        assert table.close(table.self, ffi.new("uint64_t *")) == 0
+    client.send(to_guest(b"3"))
+    while next_text(guest) != b"3":
+        pass
+    with output.open_mirror() as mirror:
+        mirror.settimeout(PATIENCE)
+        output._require_open().set_capture(str(socket.if_nametoindex("vif1.0")), capture)
+        records = [next_record(mirror) for _ in range(2)]
+    assert records == [MirrorRecord(RecordKind.INPUT, 5, n, 0, PLAIN + to_guest(b"%d" % n)) for n in (2, 3)]
 
 
 @pytest.mark.parametrize("vlan", [None, 7])

@@ -201,7 +201,7 @@ def test_mirror_replaced_or_closed_gets_no_further_records(make_ring: Callable[.
     ring.open_mirror().close()
     ring.put(b"lost")
     with ring.open_mirror() as first, ring.open_mirror() as second:
-        lib.ck_packet_ring_mirror_input(ring.ring, 7, b"request", 7)
+        lib.ck_packet_ring_mirror_input(ring.ring, 7, 0, b"request", 7)
         ring.put(b"response")
         lib.ck_packet_ring_set_mirror(ring.ring, -1)
         ring.put(b"unmirrored")

@@ -102,5 +102,5 @@ void nic_mirror(struct nic *nic, const struct mirrored_step *step, const struct 
         return;
     memcpy(frame, step, sizeof *step);
     uint32_t size = fill((struct datagram *)(frame + sizeof *step), from, from_bytes, input, bytes);
-    ck_packet_ring_mirror_input(nic->ring, 0, frame, (uint32_t)sizeof *step + size);
+    ck_packet_ring_mirror_input(nic->ring, 0, 0, frame, (uint32_t)sizeof *step + size);
 }
