@@ -580,7 +580,8 @@ class PrimaryService:
             log.debug("The guest has ended: %s", error)
 
     def _send_hello(self, *, resume: bool = False) -> None:
-        self._control.hello(self._peer.hello(self._machine.scheduler.interval.ns, self._machine.epoch, resume=resume))
+        interval_ns = self._machine.scheduler.interval.min_ns
+        self._control.hello(self._peer.hello(interval_ns, self._machine.epoch, resume=resume))
 
     def _deliver(self, message: messages.Message) -> None:
         """Queue a message from the secondary. Runs on the control link's thread, which stays in the old session until

@@ -8,6 +8,7 @@ traffic class, flow label, Ethernet padding, and TCP's window, timestamps, PSH a
 from __future__ import annotations
 
 import struct
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ _UDP_SEGMENTS_MAX: Final = 128  # datagrams in one GSO frame; Linux's UDP_MAX_SE
 ETHERTYPE_IPV4: Final = b"\x08\x00"
 ETHERTYPE_IPV6: Final = b"\x86\xdd"
 ETHERTYPE_ARP: Final = b"\x08\x06"
+_ETHERTYPE_RARP, _ETHERTYPE_LLDP = b"\x80\x35", b"\x88\xcc"
 _VLAN_TYPES: Final = (b"\x81\x00", b"\x88\xa8")  # IEEE 802.1Q and 802.1ad
 _TAGS_END: Final = VIRTIO_HEADER + 12 + 2 * 4  # offset; at most two tags
 ARP_PREFIX: Final = b"\x00\x01\x08\x00\x06\x04"  # Ethernet, IPv4, and the lengths of their addresses (RFC 826)
@@ -35,8 +37,18 @@ ARP_PREFIX: Final = b"\x00\x01\x08\x00\x06\x04"  # Ethernet, IPv4, and the lengt
 _ICMP, _IGMP, _TCP, _UDP, _FRAGMENT, ICMPV6 = 1, 2, 6, 17, 44, 58  # IP protocol numbers
 _IPV6_EXTENSIONS: Final = (0, 43, 60)  # hop-by-hop options, routing, destination options (RFC 8200)
 _EXTENSIONS_MAX: Final = 256  # bytes; they are stored for each flow, and 8 is usual
-_NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT = 135, 136  # ICMPv6 types, RFC 4861
-_ICMPV6_LINK_CONTROL: Final = range(130, 144)  # multicast listener and neighbour discovery
+# ICMPv6 types, RFC 4861
+_ROUTER_SOLICITATION, _ROUTER_ADVERTISEMENT, _NEIGHBOUR_SOLICITATION, NEIGHBOUR_ADVERTISEMENT = 133, 134, 135, 136
+_DISCOVERY_LENGTHS: Final = {  # bytes before the options
+    _ROUTER_SOLICITATION: 8,
+    _ROUTER_ADVERTISEMENT: 16,
+    _NEIGHBOUR_SOLICITATION: 24,
+    NEIGHBOUR_ADVERTISEMENT: 24,
+}
+_SOLICITED: Final = 0x40  # flag of a neighbour advertisement
+_SOURCE_MAC_OPTION, TARGET_MAC_OPTION = b"\x01\x01", b"\x02\x01"  # type, and length in units of 8 bytes
+_MLD_TYPES: Final = (130, 131, 132, 143)  # query, reports and done (RFC 3810)
+_IGMP_TYPES: Final = (0x11, 0x12, 0x16, 0x17, 0x22)  # query, reports and leave (RFC 3376)
 
 _IPV4: Final = struct.Struct("!BxHxxHxB")  # version and header length, total length, fragment field, protocol
 _IPV6: Final = struct.Struct("!BxxxHB")  # version, payload length, next header
@@ -49,7 +61,7 @@ _IGNORED_OPTIONS: Final = frozenset((8, 19, 29, 172, 174))
 
 
 class Station(NamedTuple):
-    """The sender of a frame."""
+    """An IP address, and the MAC address through which it is reached."""
 
     vlan: bytes  # the frame's VLAN tags without their priority bits; empty if untagged
     address: bytes  # IPv4 or IPv6
@@ -70,8 +82,16 @@ class Segment(NamedTuple):
     payload: bytes
 
     @property
-    def sender(self) -> Station:
-        return Station(self.vlan, self.source[:-2], self.path[6:12])
+    def receiver(self) -> Station:
+        return Station(self.vlan, self.destination[:-2], self.path[:6])
+
+
+class Purpose(Enum):
+    """Determines whether both VMs have to send a datagram."""
+
+    DATA = auto()  # both
+    ANNOUNCEMENT = auto()  # an unsolicited claim of an address; the secondary VM sends more of them after a rollback
+    MAINTENANCE = auto()  # no client depends on it, and each VM sends it on its own timers
 
 
 class Datagram(NamedTuple):
@@ -79,8 +99,10 @@ class Datagram(NamedTuple):
 
     flow: Hashable
     payloads: tuple[bytes, ...]  # one, except in a UDP GSO frame
-    sender: Station | None = None
-    solicited: bytes | None = None  # the IP address that an ARP request or neighbour solicitation resolves
+    purpose: Purpose = Purpose.DATA
+    receiver: Station | None = None  # the destination IP and MAC addresses, except in link control messages
+    binding: Station | None = None  # the sender, as the body of an ARP or neighbour discovery message states it
+    solicited: Station | None = None  # the IP address that `binding` resolves, and the frame's destination MAC
 
 
 Packet: TypeAlias = Segment | Datagram | None  # None: unparsed, so only a checkpoint can release it
@@ -194,34 +216,68 @@ def _parse_datagram(
 ) -> Datagram | None:
     """Parse the payload of an IP packet that is not TCP. `gso_size` is 0 without segmentation offload."""
     flow = (sender, destination, path, protocol)
+    receiver = Station(sender.vlan, destination, path[:6])
     if protocol == _UDP:
         if len(body) < 8 or int.from_bytes(body[4:6]) != len(body):
             return None
         if not gso_size or len(body) == 8:
-            return Datagram((flow, body[:4]), (body[8:],), sender)
+            return Datagram((flow, body[:4]), (body[8:],), Purpose.DATA, receiver)
         starts = range(8, len(body), gso_size)
         if len(starts) > _UDP_SEGMENTS_MAX:
             return None
-        return Datagram((flow, body[:4]), tuple(body[at : at + gso_size] for at in starts), sender)
+        return Datagram((flow, body[:4]), tuple(body[at : at + gso_size] for at in starts), Purpose.DATA, receiver)
     if protocol not in (_ICMP, _IGMP, ICMPV6):
-        return Datagram(flow, (body,), sender)
+        return Datagram(flow, (body,), Purpose.DATA, receiver)
     if len(body) < 8:
         return None
     message = body[:2] + body[4:]  # without the checksum
-    if protocol == _ICMP or (protocol == ICMPV6 and body[0] not in _ICMPV6_LINK_CONTROL):
-        return Datagram((flow, message[:4]), (message,), sender)  # a flow for each type, code and echo identifier
-    # Each distinct message is its own flow, so that the announcements of a resumed VM displace no other message.
-    solicits = protocol == ICMPV6 and body[0] == _NEIGHBOUR_SOLICITATION and len(body) >= 24
-    solicited = body[8:24] if solicits and len(sender.address) == 16 else None
-    return Datagram((flow, message), (b"",), sender, solicited)
+    is_icmpv6 = protocol == ICMPV6 and len(destination) == 16
+    if (protocol == _IGMP and body[0] in _IGMP_TYPES) or (is_icmpv6 and body[0] in _MLD_TYPES):
+        return Datagram(flow, (message,), Purpose.MAINTENANCE)
+    if is_icmpv6 and body[0] in _DISCOVERY_LENGTHS:
+        # Each distinct message is its own flow, so that the announcements of a resumed VM displace no other message.
+        return _parse_discovery((flow, message), sender, receiver, body)
+    # A flow for each type, code and echo identifier.
+    return Datagram((flow, message[:4]), (message,), Purpose.DATA, receiver)
+
+
+def _parse_discovery(flow: Hashable, sender: Station, receiver: Station, body: bytes) -> Datagram | None:
+    """Parse a neighbour discovery message (RFC 4861)."""
+    kind, target = body[0], body[8:24]
+    at, mac = _DISCOVERY_LENGTHS[kind], None
+    while at + 8 <= len(body) and body[at + 1]:
+        if body.startswith(TARGET_MAC_OPTION if kind == NEIGHBOUR_ADVERTISEMENT else _SOURCE_MAC_OPTION, at):
+            mac = body[at + 2 : at + 8]
+        at += 8 * body[at + 1]
+    if at != len(body):
+        return None
+    if kind == _NEIGHBOUR_SOLICITATION:  # a unicast one may omit the option
+        return _address_request(flow, sender._replace(mac=mac or sender.mac), receiver._replace(address=target))
+    if kind == NEIGHBOUR_ADVERTISEMENT:
+        address, purpose = target, Purpose.DATA if body[4] & _SOLICITED else Purpose.ANNOUNCEMENT
+    else:
+        address, purpose = sender.address, Purpose.MAINTENANCE if kind == _ROUTER_SOLICITATION else Purpose.ANNOUNCEMENT
+    return Datagram(flow, (b"",), purpose, binding=Station(sender.vlan, address, mac) if mac else None)
 
 
 def _parse_link_layer(vlan: bytes, path: bytes, ethertype: bytes, body: bytes) -> Datagram | None:
     """Parse the payload of a frame that is not IP."""
     if ethertype != ETHERTYPE_ARP:
-        return Datagram((vlan, path, ethertype), (body,))
+        purposes = {_ETHERTYPE_RARP: Purpose.ANNOUNCEMENT, _ETHERTYPE_LLDP: Purpose.MAINTENANCE}
+        return Datagram((vlan, path, ethertype), (body,), purposes.get(ethertype, Purpose.DATA))
     if len(body) < 28 or not body.startswith(ARP_PREFIX):
         return None
-    solicited = body[24:28] if body[6:8] == b"\x00\x01" else None
-    # Each distinct message is its own flow, as in neighbour discovery.
-    return Datagram((vlan, path, ethertype, body[:28]), (b"",), Station(vlan, body[14:18], body[8:14]), solicited)
+    flow = (vlan, path, ethertype, body[:28])  # each distinct message, as in neighbour discovery
+    sender, target = Station(vlan, body[14:18], body[8:14]), body[24:28]
+    if body[6:8] == b"\x00\x01":
+        return _address_request(flow, sender, Station(vlan, target, path[:6]))
+    return Datagram(flow, (b"",), Purpose.ANNOUNCEMENT if target == sender.address else Purpose.DATA, binding=sender)
+
+
+def _address_request(flow: Hashable, sender: Station, target: Station) -> Datagram:
+    """Classify an ARP request or a neighbour solicitation."""
+    if target.address == sender.address:
+        return Datagram(flow, (b"",), Purpose.ANNOUNCEMENT, binding=sender)
+    if not any(sender.address):  # duplicate address detection, where a reply signals a conflict
+        return Datagram(flow, (b"",), Purpose.MAINTENANCE)
+    return Datagram(flow, (b"",), Purpose.MAINTENANCE, binding=sender, solicited=target)

@@ -155,7 +155,7 @@ class Hello:
     session: int
     term: int
     info: Annotated[DomainInfo, Require(lambda info: info.ram_pages <= info.nr_pfns, "exceeds nr_pfns", "ram_pages")]
-    interval_ns: Positive  # the target time from one epoch to the next
+    interval_ns: Positive  # the shortest target time from one epoch to the next
     digest_seed: Annotated[bytes, Length(SEED_BYTES, SEED_BYTES)]  # both sides derive the session's digest key from it
     static_records: Annotated[bytes, Length(0, STATIC_RECORDS_MAX)]  # the guest's stream up to STATIC_DATA_END
     first_epoch: Positive  # the first epoch that this session will send
@@ -444,6 +444,7 @@ class Divergence(StrEnum):
 
     PAYLOAD = "payload"  # the VMs sent different bytes
     TCP_CLOSE = "tcp-close"  # one VM closed a stream where the other continued it
+    SECONDARY_ONLY = "secondary-only"  # the primary VM has not sent the secondary VM's output within --interval
     NEW_CONNECTION = "new-connection"  # each VM chooses its own initial sequence number
     UNPARSED = "unparsed"  # a fragment, a malformed frame, or an unsupported feature
     RECORD_LOST = "record-lost"  # the packet mirror is incomplete

@@ -8,20 +8,23 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.net.packets import RST, SYN, Datagram, Packet, Segment
-from checkpointd.secondary.colo.neighbours import NeighbourTable
-from checkpointd.secondary.colo.tcp_stream import ITEM_COST, SentState, TcpStream, Verdict, distance, end_of, summarize
+from checkpointd.net.packets import RST, SYN, Datagram, Packet, Purpose, Segment, Station
+from checkpointd.secondary.colo.neighbours import NeighbourProxy
+from checkpointd.secondary.colo.tcp_stream import ITEM_COST, SentState, TcpStream, Verdict, end_of, summarize
 from checkpointd.wire.messages import Divergence
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+    from collections.abc import Callable, Hashable, Iterator
 
 _CHECKPOINTS_KEPT: Final = 16  # a VM whose base is older is obsolete
 _REPLAYED_MAX: Final = 256  # segments; the slots of a Xen guest's receive ring
+_SEARCHED_MAX: Final = 256  # waiting frames that are searched for a next hop; limits the cost of an address request
+_UNPARSED: Final = Datagram(None, (b"",))  # stands for any unparsed frame of the secondary VM, and matches nothing
 
 _Connection = tuple[int, bytes, bytes, bytes]  # interface, VLAN, the guest's address and port, the peer's
 
@@ -34,6 +37,42 @@ class ComparatorLimits:
     size: int = COMPARATOR_MEMORY // 4
 
 
+class _DatagramFlow:
+    """The datagrams of one flow. The interface is that of TcpStream."""
+
+    __slots__ = ("_primary_count", "_unmatched", "progress", "size")
+
+    def __init__(self) -> None:
+        self.size = 0
+        self.progress = 0  # the number of the secondary VM's datagrams
+        self._primary_count = 0
+        self._unmatched: deque[bytes] = deque()  # the secondary VM's payloads
+
+    def is_followed(self, progress: int | None) -> bool:
+        return progress is None or self._primary_count >= progress
+
+    def add_primary(self, datagram: Datagram) -> None:
+        self._primary_count += len(datagram.payloads)
+
+    def add(self, datagram: Datagram) -> None:
+        for payload in datagram.payloads:
+            self._unmatched.append(payload)
+            self.size += len(payload) + ITEM_COST
+            self.progress += 1
+
+    def compare(self, datagram: Datagram) -> Verdict:
+        if len(self._unmatched) < len(datagram.payloads):
+            return Verdict.WAIT
+        for payload in datagram.payloads:
+            if self._unmatched.popleft() != payload:
+                return Verdict.OTHER_PAYLOAD
+            self.size -= len(payload) + ITEM_COST
+        return Verdict.MATCH
+
+
+_Flow = TcpStream | _DatagramFlow
+
+
 class _Comparison:
     """Compares one output epoch of the primary VM with the output of one run of the secondary VM."""
 
@@ -43,9 +82,12 @@ class _Comparison:
         self.accepting = True  # whether further frames of the primary VM can match
         self._limits = limits
         self._history = history
-        self._pending: deque[tuple[Segment | Datagram, TcpStream | deque[bytes], int]] = deque()  # with flow and cost
+        # The primary VM's unmatched frames, with flow, cost and interface. Link maintenance has no flow.
+        self._pending: deque[tuple[Segment | Datagram, _Flow | None, int, int]] = deque()
         self._streams: dict[_Connection, TcpStream] = {}
-        self._datagrams: dict[Hashable, deque[bytes]] = {}  # the secondary VM's unmatched payloads
+        self._datagrams: dict[Hashable, _DatagramFlow] = {}
+        # The flows in which the secondary VM may be ahead, with its progress at a tick and the time of that tick.
+        self._ahead: dict[_Flow, tuple[int | None, int] | None] = {}
         self._size = 0
 
     def diverge(self, cause: Divergence) -> None:
@@ -63,40 +105,57 @@ class _Comparison:
             self.diverge(Divergence.UNPARSED)
             return
         cost = len(record.data) + ITEM_COST
-        flow: TcpStream | deque[bytes] | None
+        flow: _Flow | None = None
         if isinstance(packet, Segment):
             flow = self._stream((record.interface, packet.vlan, packet.source, packet.destination))
-            if flow is not None and not packet.flags & RST:
-                flow.inherit(packet)
-                if packet.flags & SYN and flow.compare(packet) is not Verdict.MATCH:
+            if flow is not None:
+                flow.add_primary(packet)
+                if packet.flags & (SYN | RST) == SYN and flow.compare(packet) is not Verdict.MATCH:
                     self.diverge(Divergence.NEW_CONNECTION)
-                    return
-        else:
-            flow = self._payloads(record.interface, packet, cost)
-        if flow is not None and self._has_space(cost):
+        elif packet.purpose is not Purpose.MAINTENANCE:
+            flow = self._datagram_flow(record.interface, packet, cost)
+            if flow is not None:
+                flow.add_primary(packet)
+        if self.divergence is None and self._has_space(cost):
             self._size += cost
-            self._pending.append((packet, flow, cost))
-            if len(self._pending) == 1:
+            self._pending.append((packet, flow, cost, record.interface))
+            if self._pending[0][1] is flow:  # an earlier segment may wait for this FIN or reset
                 self._advance()
 
     def vm_output(self, interface: int, packet: Segment | Datagram, length: int) -> None:
-        flow: TcpStream | deque[bytes] | None
-        if not self._has_space(length + ITEM_COST):
+        purpose = packet.purpose if isinstance(packet, Datagram) else Purpose.DATA
+        if purpose is Purpose.MAINTENANCE or not self._has_space(length + ITEM_COST):
             return
+        flow: _Flow | None
         if isinstance(packet, Segment):
             flow = self._stream((interface, packet.vlan, packet.source, packet.destination))
-            if flow is not None:
-                self._size -= flow.size
-                flow.add(packet)
-                self._size += flow.size
         else:
-            flow = self._payloads(interface, packet, length)
-            if flow is not None:
-                flow.extend(packet.payloads)
-                for payload in packet.payloads:
-                    self._size += len(payload) + ITEM_COST
+            flow = self._datagram_flow(interface, packet, length)
+        if flow is None:
+            return
+        self._size -= flow.size
+        flow.add(packet)  # type: ignore[arg-type]  # a flow has one type of packet
+        self._size += flow.size
+        if purpose is Purpose.DATA:
+            self._ahead.setdefault(flow)
         if self._pending and self._pending[0][1] is flow:
             self._advance()
+
+    def tick(self, now_ns: int, interval_ns: int) -> None:
+        flows, self._ahead = self._ahead, {}
+        for flow, mark in flows.items():
+            if mark is not None and not flow.is_followed(mark[0]):
+                self._ahead[flow] = mark
+                if now_ns - mark[1] >= interval_ns:
+                    self.diverge(Divergence.SECONDARY_ONLY)
+            elif not flow.is_followed(flow.progress):
+                self._ahead[flow] = flow.progress, now_ns
+
+    def waiting(self) -> Iterator[tuple[int, Station]]:
+        """Yield the interface and the receiver of the primary VM's oldest unmatched IP packets."""
+        for packet, _, _, interface in islice(self._pending, _SEARCHED_MAX):
+            if receiver := packet.receiver:
+                yield interface, receiver
 
     def syn_received(self, connection: _Connection, syn: Segment) -> None:
         """Note a peer's SYN. The VM's answer would show a reuse of the ports too, but its capture may be lost."""
@@ -122,27 +181,24 @@ class _Comparison:
             stream = self._streams[connection] = TcpStream(self._history.get(connection))
         return stream
 
-    def _payloads(self, interface: int, datagram: Datagram, length: int) -> deque[bytes] | None:
+    def _datagram_flow(self, interface: int, datagram: Datagram, length: int) -> _DatagramFlow | None:
         key = (interface, datagram.flow)
-        payloads = self._datagrams.get(key)
-        if payloads is None and self._has_space_for_flow():
-            payloads = self._datagrams[key] = deque()
+        flow = self._datagrams.get(key)
+        if flow is None and self._has_space_for_flow():
+            flow = self._datagrams[key] = _DatagramFlow()
             self._size += length - sum(map(len, datagram.payloads))  # the key may contain all the rest of the frame
-        return payloads
+        return flow
 
     def _advance(self) -> None:
         """Vouch for the oldest pending frames, as far as they match."""
         pending = self._pending
         while pending:
-            packet, flow, cost = pending[0]
-            if isinstance(flow, TcpStream):
-                assert isinstance(packet, Segment)
+            packet, flow, cost, _ = pending[0]
+            verdict = Verdict.MATCH
+            if flow is not None:
                 self._size -= flow.size
-                verdict = flow.compare(packet)
+                verdict = flow.compare(packet)  # type: ignore[arg-type]  # a flow has one type of packet
                 self._size += flow.size
-            else:
-                assert isinstance(packet, Datagram)
-                verdict = self._compare_payloads(packet.payloads, flow)
             if verdict is Verdict.WAIT:
                 return
             if verdict is not Verdict.MATCH:
@@ -153,21 +209,13 @@ class _Comparison:
             self._size -= cost
             self.vouched += 1
 
-    def _compare_payloads(self, payloads: tuple[bytes, ...], unmatched: deque[bytes]) -> Verdict:
-        if len(unmatched) < len(payloads):
-            return Verdict.WAIT
-        for payload in payloads:
-            if unmatched.popleft() != payload:
-                return Verdict.OTHER_PAYLOAD
-            self._size -= len(payload) + ITEM_COST
-        return Verdict.MATCH
-
 
 class Comparator:
     """The comparator and the input queue for one packet mirror, across all rollbacks of the secondary VM.
 
     Pass every record to record(). Between start() and stop(), also pass the VM's frames to vm_output(). After either,
-    call deliver(), and read `vouched` and `divergence`. `parse` reads the backend's frames, and must not raise.
+    and after each tick(), call deliver(), and read `vouched` and `divergence`. `parse` reads the backend's frames, and
+    must not raise.
     """
 
     def __init__(self, parse: Callable[[bytes], Packet], limits: ComparatorLimits | None = None) -> None:
@@ -183,7 +231,7 @@ class Comparator:
         # What the processed records have shown.
         self._history: OrderedDict[_Connection, SentState] = OrderedDict()
         self._recent_input: deque[tuple[MirrorRecord, _Connection, Segment]] = deque(maxlen=_REPLAYED_MAX)
-        self._neighbours = NeighbourTable(self._limits.flows)
+        self._neighbours = NeighbourProxy(self._limits.flows, self._queue_input)
 
         # The current run of the secondary VM.
         self._base: int | None = None
@@ -217,6 +265,7 @@ class Comparator:
 
     def stop(self) -> None:
         """End the comparison, and drop the VM's input and output."""
+        self._neighbours.end_run(self._comparison.waiting() if self._comparison else ())
         self._base = self._comparison = self.output_epoch = None
         self._early_output, self._early_size = [], 0
         self._input.clear()
@@ -235,20 +284,24 @@ class Comparator:
                 self._process_through(self._waiting[0].output_epoch)
 
     def vm_output(self, interface: int, data: bytes) -> None:
-        """Process a frame of the secondary VM. A frame without a counterpart is no divergence."""
+        """Process a frame of the secondary VM."""
         if self._comparison is None:
             if self._base is not None and self._early_size < self._limits.size:
                 self._early_output.append((interface, data))
                 self._early_size += len(data) + ITEM_COST
             return
-        packet = self._parse(data)
-        if packet is None:
-            return
+        packet = self._parse(data) or _UNPARSED
         self._comparison.vm_output(interface, packet, len(data))
-        if isinstance(packet, Datagram) and packet.solicited and packet.sender:
-            answer = self._neighbours.answer(interface, packet.sender, packet.solicited)
-            if answer:
-                self._queue_input(interface, answer)
+        if receiver := packet.receiver:
+            self._neighbours.vm_output(interface, receiver)
+        elif isinstance(packet, Datagram) and packet.solicited and packet.binding:
+            self._neighbours.vm_request(interface, packet.binding, packet.solicited, self._comparison.waiting())
+
+    def tick(self, now_ns: int, interval_ns: int) -> None:
+        """Diverge if the primary VM has not sent what the secondary VM had sent at a tick `interval_ns` ago."""
+        # After the next checkpoint, the primary VM's output is no longer compared.
+        if self._comparison and self._comparison.accepting and self._base == max(self._closed):
+            self._comparison.tick(now_ns, interval_ns)
 
     def deliver(self, send: Callable[[int, bytes], bool]) -> None:
         """Pass the queued input to `send(interface, data)`, in order. If that returns False, the frame stays queued."""
@@ -281,14 +334,17 @@ class Comparator:
             self.vm_output(interface, data)
 
     def _replay_unacknowledged(self, closed: int) -> None:
-        """Queue the TCP segments that may have been in the guest's receive ring, which a restored guest discards."""
-        latest = {connection: segment for _, connection, segment in self._recent_input}
-        for record, connection, segment in self._recent_input:
-            if record.output_epoch < closed - 1:
-                continue
-            sent, end = self._history.get(connection), end_of(segment)
-            unacknowledged = end != segment.seq and (sent is None or distance(end, sent.last.ack) > 0)
-            if unacknowledged or segment is latest[connection]:  # the latest has the peer's ack and window
+        """Queue the TCP segments that may have been in the guest's receive ring, which a restored guest discards.
+
+        An omission costs a checkpoint, but a wrong replay executes a request twice. So each needs the history's proof.
+        """
+        recent = [each for each in self._recent_input if each[0].output_epoch >= closed - 1]
+        latest = {connection: segment for _, connection, segment in recent}  # it has the peer's ack and window
+        reset = {connection for _, connection, segment in recent if segment.flags & RST}
+        for record, connection, segment in recent:
+            sent = None if connection in reset else self._history.get(connection)
+            needed = end_of(segment) != segment.seq or segment is latest[connection]
+            if segment.flags & RST or (needed and sent is not None and sent.permits_replay(segment)):
                 self._queue_input(record.interface, record.data)
 
     def _process_through(self, output_epoch: int) -> None:
@@ -313,6 +369,11 @@ class Comparator:
             comparison.primary_output(record, packet)
         elif self._comparison and self.output_epoch is not None and record.output_epoch > self.output_epoch:
             self._comparison.accepting = False  # the history is about to get ahead of the base
+        if packet and (receiver := packet.receiver):
+            waits = comparison is not None and comparison.vouched < record.number
+            self._neighbours.primary_output(record.interface, receiver, waits=waits)
+        elif isinstance(packet, Datagram) and packet.solicited:
+            self._neighbours.primary_request(record.interface, packet.solicited)
         if isinstance(packet, Segment):
             connection = (record.interface, packet.vlan, packet.source, packet.destination)
             sent = self._history.pop(connection, None)
@@ -324,10 +385,8 @@ class Comparator:
     def _process_input(self, record: MirrorRecord, packet: Packet, comparison: _Comparison | None) -> None:
         if comparison:
             self._queue_input(record.interface, record.data)
-        if packet is None:
-            return
-        if sender := packet.sender:
-            self._neighbours.learn(record.interface, sender)
+        if isinstance(packet, Datagram) and packet.binding:
+            self._neighbours.learn(record.interface, packet.binding)
         if isinstance(packet, Segment):
             connection = (record.interface, packet.vlan, packet.destination, packet.source)
             if not packet.flags & SYN:

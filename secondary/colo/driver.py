@@ -79,6 +79,7 @@ class SecondaryVmDriver:
         self._watched_fd: int | None = None  # the VM's, while it is compared
         self._mirror: tuple[Peer, Header] | None = None  # the last MIRROR, to whose connection a VOUCH goes
         self._vouched = 0  # the count of this comparison's last VOUCH
+        self._interval_ns = 0  # see on_request()
         self._rollback_started_ns = 0
         self._report = self.machine.report()  # the current state; readable from any thread
         self._lost_since_ns = 0  # while `_report.lost`
@@ -112,7 +113,9 @@ class SecondaryVmDriver:
         building = warm is not None and warm.applied_epoch is None and warm.alarm is None
         return building or self.machine.phase is not colo.VmPhase.NONE
 
-    def on_request(self, attempt: int) -> None:
+    def on_request(self, attempt: int, interval_ns: int) -> None:
+        """Handle a COLO_REQUEST. `interval_ns`: the primary's --interval."""
+        self._interval_ns = interval_ns
         if self.machine.attempt and not attempt:
             self._switchover_by_ns = self._clock() + SWITCHOVER_DELAY_NS
         self._handle(colo.VmRequested(attempt), reply=True)
@@ -148,6 +151,9 @@ class SecondaryVmDriver:
         failpoints.point("secondary.after-vouch")
 
     def tick(self) -> None:
+        if self._comparator is not None:
+            with self._containing_bugs():
+                self._comparator.tick(self._clock(), self._interval_ns)
         if self._instance is not None:
             self._check_end()
             self._compare()  # the VM's input queue may have been full

@@ -18,6 +18,7 @@ from checkpointd.net.packets import ACK, FIN, RST, SYN, Segment
 ITEM_COST: Final = 1024
 _RANGES_MAX: Final = 32  # disjoint ranges per direction; SACK reports at most 4 at a time
 _VARIANTS_MAX: Final = 4  # paths and resets per connection; normally there is one
+_COOKIE_SLACK: Final = 8  # bytes; a SYN cookie encodes the MSS in up to 3 bits, so nearby sequence numbers pass too
 _MASK: Final = 0xFFFF_FFFF
 _HALF: Final = 0x8000_0000
 _BEGINNING: Final = -(1 << 62)  # before every position
@@ -58,6 +59,18 @@ class SentState(NamedTuple):
         if segment.flags & SYN:
             return self.syn == (segment.seq, segment.ack) and segment.path == self.last.path
         return segment.seq == self.end or segment.ack == self.last.ack or end_of(segment) == self.end
+
+    def permits_replay(self, segment: Segment) -> bool:
+        """Return whether a peer's segment is unacknowledged, and harmless if the guest has processed it already.
+
+        An open connection discards a duplicate. But the guest may have closed this one, even without a record of that.
+        """
+        if self.last.flags & SYN or distance(segment.seq, self.last.ack) < 0:
+            return False
+        if self.syn and distance(segment.ack, self.syn[0]) == 1 and distance(segment.seq, self.syn[1]) < _COOKIE_SLACK:
+            return False  # as a SYN cookie, it would open the connection again
+        # The last ack of a connection would cause a reset.
+        return not (self.fin and segment.ack == self.end and end_of(segment) == segment.seq)
 
 
 def summarize(state: SentState | None, segment: Segment) -> SentState:
@@ -104,7 +117,8 @@ class TcpStream:
     """One connection of the secondary VM, from its base checkpoint on. `size` is the memory it holds, in bytes."""
 
     __slots__ = (
-        "_acked", "_chunks", "_end", "_fin", "_paths", "_received", "_resets", "_sent", "base", "reopened", "size"
+        "_acked", "_chunks", "_data_end", "_end", "_fin", "_is_reset", "_paths", "_primary_end", "_primary_is_reset",
+        "_received", "_resets", "_sent", "_sent_syn", "base", "reopened", "size",
     )  # fmt: skip
 
     def __init__(self, base: SentState | None) -> None:
@@ -119,6 +133,34 @@ class TcpStream:
         self._chunks: list[tuple[int, int, bytes]] = []  # start, end, data: sent but not compared; sorted, disjoint
         self._acked: int | None = None  # the position of the cumulative ack
         self._received = _Ranges()  # what the VM's SACK blocks have covered
+        # For output that only the secondary VM sends.
+        self._data_end: int | None = None  # the position after its highest payload or FIN
+        self._primary_end: int | None = None  # the sequence number after the primary VM's highest, compared or not
+        self._is_reset = self._primary_is_reset = False  # that VM's last segment was a reset
+        self._sent_syn = False  # for a new connection
+
+    @property
+    def progress(self) -> int | None:
+        """How far the secondary VM has sent; for is_followed()."""
+        return self._data_end
+
+    def is_followed(self, progress: int | None) -> bool:
+        """Return whether the primary VM has sent as far as `progress`, and has also sent any reset."""
+        if self._sent_syn or self._is_reset:
+            return self._primary_is_reset and not self._sent_syn
+        end = self.base.end if self._primary_end is None and self.base else self._primary_end
+        return progress is None or (end is not None and distance(end, progress) >= 0)
+
+    def add_primary(self, segment: Segment) -> None:
+        """Record a segment of the primary VM on its arrival. Call compare() once all earlier frames have matched."""
+        self._primary_is_reset = bool(segment.flags & RST)
+        if not self._primary_is_reset:
+            self._inherit(segment)
+            self._raise_primary_end(end_of(segment))
+
+    def _raise_primary_end(self, end: int) -> None:
+        if self._primary_end is None or distance(end, self._primary_end) > 0:
+            self._primary_end = end
 
     def is_opened_by(self, syn: Segment) -> bool:
         """Return whether a peer's SYN is a duplicate of the one that opened this connection."""
@@ -128,20 +170,25 @@ class TcpStream:
         """Record a segment of the secondary VM."""
         _, _, _, path, seq, ack, flags, _, payload = segment
         if flags & RST:
+            self._is_reset = True
             reset = (seq, ack, flags, path)
             if reset not in self._resets:
                 self._resets = [*self._resets[1 - _VARIANTS_MAX :], reset]
             return
         if flags & SYN:
-            self.reopened |= self.base is None or not self.base.is_continued_by(segment)
+            self._sent_syn |= self.base is None or not self.base.is_continued_by(segment)
+            self.reopened |= self._sent_syn
             return
         if self.reopened:
             return
+        self._is_reset = False  # any reset was the reply to a stray segment
         start = self._note(segment, seq)
         end = start + len(payload)
         if flags & FIN:
             self._fin = end
         self._end = max(self._end, end + (flags & FIN))
+        if payload or flags & FIN:
+            self._data_end = self._end
         if not payload:
             return
         edges = self._sent.edges
@@ -170,6 +217,12 @@ class TcpStream:
             return Verdict.WAIT
         start = self._end + distance(seq, self._end)
         end = start + len(payload)
+        if self._is_reset and not self._primary_is_reset:
+            return Verdict.WAIT
+        # After a FIN of only the secondary VM, nothing matches but the data before it.
+        is_closed = self._fin is not None and not self.is_followed(self._fin + 1)
+        if is_closed and not flags & FIN and not self._is_uncompared(start, end):
+            return Verdict.WAIT
         if payload:
             if self._chunks and not self._consume(start, end, payload):
                 return Verdict.OTHER_PAYLOAD
@@ -190,7 +243,12 @@ class TcpStream:
                 return Verdict.WAIT
         return Verdict.MATCH
 
-    def inherit(self, segment: Segment) -> None:
+    def _is_uncompared(self, start: int, end: int) -> bool:
+        """Return whether a range overlaps a chunk."""
+        index = bisect_right(self._chunks, start, key=_END_OF_CHUNK)
+        return index < len(self._chunks) and self._chunks[index][0] < end
+
+    def _inherit(self, segment: Segment) -> None:
         """Add what the base checkpoint contains, if this segment of the primary VM proves that it is its connection."""
         base = self.base
         if base is None or self._sent.edges[:1] == [_BEGINNING] or not base.is_continued_by(segment):
@@ -198,6 +256,7 @@ class TcpStream:
         end = self._note(base.last, base.end)
         self._end = max(self._end, end)
         self._sent.add(_BEGINNING, end)
+        self._raise_primary_end(base.end)
         if base.fin:
             self._fin = end - 1
 

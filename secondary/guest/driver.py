@@ -311,7 +311,7 @@ class GuestDriver:
                 self.handle(ev.EndReceived(session, reason, disks))
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
-                self._colo.on_request(attempt)
+                self._colo.on_request(attempt, self._hello.interval_ns)
             case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # otherwise it is repeated
                 self._replica_jobs.submit(self._worker.prepare, ignore_result)
                 self._switchover.check_ready(partial(self._check_can_start, self._hello), self._send)

@@ -15,7 +15,7 @@ import sys
 from dataclasses import replace
 
 from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.net.packets import RST, Datagram, Segment, parse_ethernet
+from checkpointd.net.packets import RST, Datagram, Purpose, Segment, parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
 from tests.support.ethernet import ACK, FIN, SYN, TIMESTAMPS, V4, V6, sack, virtio
 
@@ -44,7 +44,9 @@ def samples() -> list[list[bytes]]:
                 replace(flow, header=virtio(1, 5, 4, start, 6)).udp(b"abcdabcdab"),
                 flow.ip(1, bytes(12)),
                 flow.ip(50, b"encrypted"),
-                flow.solicitation() if flow.source == V6.source else flow.arp(),
+                flow.address_request(),
+                flow.address_reply(),
+                flow.announcement(),
                 flow.ethernet(0x8035, bytes(28)),
             ]
         )
@@ -74,7 +76,7 @@ def contents(frame: bytes) -> set[tuple[object, object]]:
             assert packet.payload in frame
             ends = (packet.vlan, packet.source, packet.destination)
             return {((ends, (packet.seq + index) % 2**32), byte) for index, byte in enumerate(packet.payload)}
-        case Datagram():
+        case Datagram() if packet.purpose is not Purpose.MAINTENANCE:
             assert all(payload[2:] in frame for payload in packet.payloads)  # ICMP omits the checksum before that
             return {((packet.flow, payload), None) for payload in packet.payloads}
     return set()
@@ -91,7 +93,8 @@ def check(frames: list[bytes], rng: random.Random) -> int:
     primary: list[bytes] = []
     produced: set[tuple[object, object]] = set()
     known: set[object] = set()  # what has been released; a retransmission is not compared again
-    for frame in frames:
+    for now, frame in enumerate(frames):
+        comparator.tick(now, 12)
         before, roles = comparator.vouched, rng.choice(("s", "s", "sp", "sp", "sp", "p", "i"))
         if "i" in roles:
             comparator.record(MirrorRecord(RecordKind.INPUT, 0, 2, 0, frame))
@@ -110,7 +113,9 @@ def check(frames: list[bytes], rng: random.Random) -> int:
         assert comparator._comparison is not None
         assert comparator._comparison._size >= 0
         assert len(comparator._comparison._streams) + len(comparator._comparison._datagrams) <= LIMITS.flows
-    return comparator.vouched
+    vouched = comparator.vouched
+    comparator.stop()
+    return vouched
 
 
 def run(iterations: int, seed: int) -> int:

@@ -67,7 +67,20 @@ class Flow:
         return self.ethernet(0x0806, head + self.source_mac + self.source + bytes(6) + self.destination)
 
     def solicitation(self) -> bytes:
-        return self.ip(58, b"\x87" + bytes(7) + self.destination)
+        return self.ip(58, b"\x87" + bytes(7) + self.destination + b"\1\1" + self.source_mac)
+
+    def advertisement(self, flags: int) -> bytes:
+        return self.ip(58, bytes((0x88, 0, 0, 0, flags, 0, 0, 0)) + self.source + b"\2\1" + self.source_mac)
+
+    def address_request(self) -> bytes:
+        return self.arp() if len(self.source) == 4 else self.solicitation()
+
+    def address_reply(self) -> bytes:
+        return self.arp(2) if len(self.source) == 4 else self.advertisement(0x60)
+
+    def announcement(self) -> bytes:
+        to_all = replace(self, destination=self.source, destination_mac=b"\xff" * 6)
+        return to_all.arp() if len(self.source) == 4 else to_all.advertisement(0x20)
 
 
 V4, V6 = Flow(), Flow(GUEST6, PEER6)

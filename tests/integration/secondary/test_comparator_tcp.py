@@ -375,10 +375,16 @@ def test_ack_of_input_that_secondary_vm_missed_is_not_released(
 
 
 @families
-def test_secondary_vm_resolves_client_from_mirrored_input_and_udp_gso_matches(cleanup: ExitStack, ipv6: bool) -> None:
+@pytest.mark.parametrize("routed", [False, True])
+def test_secondary_vm_resolves_next_hop_and_udp_gso_matches(cleanup: ExitStack, ipv6: bool, routed: bool) -> None:
     client = cleanup.enter_context(Stack(client=True, ipv6=ipv6))
     primary = cleanup.enter_context(Stack(client=False, ipv6=ipv6))
     secondary = cleanup.enter_context(Stack(client=False, ipv6=ipv6, resolved=False))
+    if routed:  # by VRRP: the request does not come from the gateway's MAC address
+        gateway = "fe80::1" if ipv6 else "10.0.0.254"
+        for vm in (primary, secondary):
+            vm.ip(f"route replace {vm.peer[0]} via {gateway} dev eth0" + " onlink" * (not ipv6))
+        primary.ip(f"neighbour add {gateway} lladdr 00:00:5e:00:01:01 dev eth0")
     requests, first, second = (cleanup.enter_context(stack.udp()) for stack in (client, primary, secondary))
     comparator = Comparator(parse_ethernet)
     comparator.record(MirrorRecord(RecordKind.CHECKPOINT, 0, 1, 1))

@@ -224,6 +224,12 @@ def fail() -> None:
     raise HypervisorError("the bridge is missing")
 
 
+def test_output_of_only_secondary_vm_is_reported_as_divergence(pair: Pair) -> None:
+    pair.vouch()
+    pair.send(MirrorRecord(RecordKind.INPUT, 0, pair.epoch + 1, 0, b"unanswered").encode())
+    pair.wait_report(state=State.DIVERGED, divergence="secondary-only")
+
+
 def test_failover_after_vouch_promotes_vm_with_its_writes_despite_failed_steps(pair: Pair) -> None:
     pair.vouch()
     assert pair.secondary.domain()["copy_to_promote"] == "secondary-vm"

@@ -25,7 +25,7 @@ def test_parse_tcp_returns_fields_without_padding(flow: Flow) -> None:
     ends = (flow.source + b"\0\x50", flow.destination + b"\x9c\x40", flow.destination_mac + flow.source_mac)
     expected = Segment(b"\x81\0\0\7", *ends, 2**32 - 1, 5, ACK | FIN, ((7, 9), (11, 12)), b"x")
     assert parse_ethernet(frame + bytes(6)) == expected
-    assert expected.sender == Station(b"\x81\0\0\7", flow.source, flow.source_mac)
+    assert expected.receiver == Station(b"\x81\0\0\7", flow.destination, flow.destination_mac)
 
 
 @pytest.mark.parametrize(
@@ -60,6 +60,8 @@ UNPARSED = {
     "IPv6 fragment after options": replace(V6, extension=bytes(6)).ip(44, bytes(16)),
     "long extension header": replace(V6, extension=bytes(262)).udp(b""),
     "short IPv4 header": changed(V4.ip(50, bytes(8)), 26, 0x44),
+    "short solicitation": V6.ip(58, b"\x87" + bytes(15)),
+    "discovery option of length 0": V6.ip(58, b"\x87" + bytes(31)),
     "three tags": replace(V4, tags=b"\x81\0\0\1" * 3).udp(b""),
     "urgent data": V4.tcp(1, 1, b"!", ACK | URG),
     "no ACK flag": V4.tcp(1, 1, b"x", PSH),

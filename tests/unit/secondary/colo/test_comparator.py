@@ -11,7 +11,7 @@ from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.net.packets import parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
 from checkpointd.wire.messages import Divergence
-from tests.support.ethernet import ACK, FIN, GUEST, RST, SYN, V4, V6, sack, virtio
+from tests.support.ethernet import ACK, FIN, RST, SYN, V4, V6, sack, virtio
 
 tcp, udp, PEER = V4.tcp, V4.udp, V4.reverse()
 OTHER_MAC = replace(V4, destination_mac=b"\2" * 6)
@@ -80,7 +80,7 @@ WAITS = {
     "UDP addresses": (udp(b"a"), [OTHER_MAC.udp(b"a"), V6.udp(b"a"), V4.on_port(1).udp(b"a")], udp(b"a")),
     "VLAN": (udp(b"a"), [replace(V4, tags=b"\x81\0\0\1").udp(b"a")], udp(b"a")),
     "UDP GSO": (replace(V4, header=virtio(1, 5, 2, 34, 6)).udp(b"aab"), [udp(b"aa")], udp(b"b")),
-    "ARP after an announcement": (V4.arp(), [replace(V4, destination=GUEST).arp()], V4.arp()),
+    "ARP after an announcement": (V4.arp(2), [V4.announcement()], V4.arp(2)),
 }
 
 
@@ -303,20 +303,6 @@ def test_deliver_keeps_input_that_vm_does_not_accept() -> None:
     rig.deliver(lambda _interface, data: data == b"unparsed")
     assert rig.has_input
     assert (rig.delivered(), rig.has_input) == ([PEER.udp(b"2")], False)
-
-
-def test_address_request_is_answered_only_for_a_known_neighbour() -> None:
-    rig = Rig()
-    rig.secondary(V4.arp())
-    assert rig.delivered() == []
-    rig.input(PEER.tcp(0, 0), V6.reverse().udp(b""), replace(PEER, source=GUEST).udp(b"spoofed"))
-    rig.delivered()
-    announcement, probe = replace(V4, destination=GUEST).arp(), replace(V4, source=bytes(4)).arp()
-    rig.secondary(announcement, probe, V4.arp(2), replace(V6, source=bytes(16)).solicitation())
-    rig.secondary(V4.arp(), interface=1)
-    assert rig.delivered() == []
-    rig.secondary(V4.arp(), V6.solicitation())
-    assert len(rig.delivered()) == 2
 
 
 def test_too_many_flows_diverge_and_history_is_bounded() -> None:
