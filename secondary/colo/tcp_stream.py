@@ -117,8 +117,8 @@ class TcpStream:
     """One connection of the secondary VM, from its base checkpoint on. `size` is the memory it holds, in bytes."""
 
     __slots__ = (
-        "_acked", "_chunks", "_data_end", "_end", "_fin", "_is_reset", "_paths", "_primary_end", "_primary_is_reset",
-        "_received", "_resets", "_sent", "_sent_syn", "base", "reopened", "size",
+        "_acked", "_chunks", "_data_end", "_end", "_fin", "_paths", "_primary_end", "_primary_reset", "_received",
+        "_reset", "_resets", "_sent", "_sent_syn", "base", "reopened", "size",
     )  # fmt: skip
 
     def __init__(self, base: SentState | None) -> None:
@@ -136,7 +136,8 @@ class TcpStream:
         # For output that only the secondary VM sends.
         self._data_end: int | None = None  # the position after its highest payload or FIN
         self._primary_end: int | None = None  # the sequence number after the primary VM's highest, compared or not
-        self._is_reset = self._primary_is_reset = False  # that VM's last segment was a reset
+        self._reset: int | None = None  # the sequence number of its last segment, if that was a reset
+        self._primary_reset: int | None = None  # the same for the primary VM
         self._sent_syn = False  # for a new connection
 
     @property
@@ -146,15 +147,15 @@ class TcpStream:
 
     def is_followed(self, progress: int | None) -> bool:
         """Return whether the primary VM has sent as far as `progress`, and has also sent any reset."""
-        if self._sent_syn or self._is_reset:
-            return self._primary_is_reset and not self._sent_syn
+        if self._sent_syn or self._reset is not None:
+            return self._reset == self._primary_reset and not self._sent_syn
         end = self.base.end if self._primary_end is None and self.base else self._primary_end
         return progress is None or (end is not None and distance(end, progress) >= 0)
 
     def add_primary(self, segment: Segment) -> None:
         """Record a segment of the primary VM on its arrival. Call compare() once all earlier frames have matched."""
-        self._primary_is_reset = bool(segment.flags & RST)
-        if not self._primary_is_reset:
+        self._primary_reset = segment.seq if segment.flags & RST else None
+        if self._primary_reset is None:
             self._inherit(segment)
             self._raise_primary_end(end_of(segment))
 
@@ -170,7 +171,7 @@ class TcpStream:
         """Record a segment of the secondary VM."""
         _, _, _, path, seq, ack, flags, _, payload = segment
         if flags & RST:
-            self._is_reset = True
+            self._reset = seq
             reset = (seq, ack, flags, path)
             if reset not in self._resets:
                 self._resets = [*self._resets[1 - _VARIANTS_MAX :], reset]
@@ -181,7 +182,7 @@ class TcpStream:
             return
         if self.reopened:
             return
-        self._is_reset = False  # any reset was the reply to a stray segment
+        self._reset = None  # any reset was the reply to a stray segment
         start = self._note(segment, seq)
         end = start + len(payload)
         if flags & FIN:
@@ -217,7 +218,7 @@ class TcpStream:
             return Verdict.WAIT
         start = self._end + distance(seq, self._end)
         end = start + len(payload)
-        if self._is_reset and not self._primary_is_reset:
+        if self._reset not in (None, self._primary_reset):
             return Verdict.WAIT
         # After a FIN of only the secondary VM, nothing matches but the data before it.
         is_closed = self._fin is not None and not self.is_followed(self._fin + 1)

@@ -144,6 +144,13 @@ def test_keep_alive_on_connection_that_secondary_vm_closed_waits(flow: Flow, nam
     assert rig.primary(flow.tcp(99, 50, garbage)) == 0
 
 
+def test_earlier_reset_of_both_vms_for_stray_segment_hides_no_divergence(flow: Flow) -> None:
+    rig, stray = Rig(flow.tcp(100, 50)), flow.tcp(7000, 0, flags=RST)
+    rig.primary(stray)
+    rig.secondary(stray, flow.tcp(100, 50, flags=RST | ACK))
+    assert divergence_after_interval(rig) == "secondary-only"
+
+
 def test_secondary_vm_that_stays_slightly_ahead_is_no_divergence(flow: Flow) -> None:
     rig = Rig()
     for step in range(9):
