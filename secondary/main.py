@@ -61,16 +61,7 @@ def run_secondary(options: SecondaryOptions) -> int:
             domid=None,
             metrics=metrics.text,
             ready=service.not_ready,
-            commands={
-                "status": service.status,
-                "failover": service.failover,
-                "release": service.release,
-                "claim": service.claim,
-                "promote": service.promote,
-                "cancel_promotion": service.cancel_promotion,
-                "drop_replica": service.drop_replica,
-                **service.disk_commands(),
-            },
+            commands=service.commands(),
         )
         stack.enter_context(stop_on_signal(STOP_MESSAGE)).serving(service.stop)
         history = stack.enter_context(HistoryWriter(options.state_dir))

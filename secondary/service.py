@@ -2,22 +2,28 @@
 
 SecondaryService routes each message to the driver of its guest. The memory that primaries can claim is bounded: epochs
 by --receive-buffer, guests by MAX_DOMAINS, and images and secondary VMs by the host's memory.
+
+Each call of a guest's code is within _isolating() or _reporting(), or goes through its GuardedLink.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import queue
-from collections import Counter
+import threading
+import time
+from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from checkpointd.daemon import history
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.crash_report import CrashReport
-from checkpointd.daemon.status import SecondaryStatus, unsafe_settings
+from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.ha import arbiter, permits
 from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.ha.failover_log import FailoverLog
@@ -25,12 +31,13 @@ from checkpointd.ha.ownership import Lineage, Ownership
 from checkpointd.hypervisor.capacity import secondary_vm_memory
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.guest.context import DriverContext, ReplicaFacts
-from checkpointd.secondary.guest.driver import GuestDriver
+from checkpointd.secondary.guest.context import DriverContext, GuardedLink, ReplicaFacts
+from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
 from checkpointd.secondary.guest.fencer import create_fence, fence_scope
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.secondary.machine import SecondaryState, handover
+from checkpointd.secondary.guest.quarantine import Backoff, Quarantine
+from checkpointd.secondary.machine import SecondaryState, handover, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.preflight import PreflightResponder
@@ -44,10 +51,11 @@ from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, uptime_ns
 from checkpointd.wire import messages
+from checkpointd.wire.frames import FrameError
 from checkpointd.wire.server import ReplicationServer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from checkpointd.daemon.config import SecondaryOptions
     from checkpointd.daemon.crash_report import EventTrace
@@ -57,7 +65,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
     from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
-    from checkpointd.wire.frames import FrameError, Header
+    from checkpointd.wire.frames import Header
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import Message
     from checkpointd.wire.server import Peer
@@ -65,6 +73,8 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
 
 MAX_DOMAINS = 1024  # no real host has memory for so many replicas; this bounds a trusted peer that invents UUIDs
 TICK_NS = 50_000_000
@@ -105,6 +115,10 @@ class SecondaryService:
         self._admission = Admission(hypervisor, in_memory=options.replica_storage == "memory")
         self._exporter = ImageExporter(options.keep_images) if options.keep_images else None
         self._drivers: dict[str, GuestDriver] = {}  # by UUID
+        self._quarantined: dict[str, Quarantine] = {}  # by UUID; these guests have no driver
+        self._guests_lock = threading.RLock()  # held while a guest moves between those two, and while both are copied
+        self._backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)  # by UUID
+        self._internal_errors: dict[str, Problem] = {}  # the last one, by UUID
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
         self._stopping = False
         self._stop_requested_ns = 0
@@ -145,26 +159,39 @@ class SecondaryService:
             on_tick=self._tick,
             tick_s=tick_ns / 1e9,
         )
-        self._preflight = PreflightResponder(options, hypervisor, self._server)
+        self._preflight = PreflightResponder(options, hypervisor, GuardedLink(self._server, _log_check_error))
+        metrics.on_error = self._report_error
         with ExitStack() as undo:
             undo.callback(self.close)
-            self._load(records.records())
+            self._load()
             undo.pop_all()
 
-    def _load(self, records: list[Ownership]) -> None:
+    def _load(self) -> None:
         """Create drivers for the guests with a completed or interrupted failover, a split brain, or a disk replica,
         which may be the only copy of the guest.
         """
-        shown = [each for each in records if each.promoted or each.failover or each.replicas or each.conflict]
+        shown = []
+        for uuid in self._records.uuids():
+            with self._isolating(uuid):
+                record = self._records.load(uuid)
+                OverwriteCheck(self._records, self._hypervisor, uuid).end()  # memory replicas die with the process
+                if record.promoted or record.failover or record.replicas or record.conflict:
+                    shown.append(record)
         names = self._domains.names() if any(record.promoted for record in shown) else {}
         last = history.last_of("secondary", self._options.state_dir) if shown else {}
-        for record in records:
-            OverwriteCheck(self._records, self._hypervisor, record.uuid).end()  # memory replicas die with the process
         for record in shown:
-            if record.cluster and record.failover:  # the last process may have died before the claim was synced
-                self._records.update(record.uuid, lambda unchanged: unchanged)
-            name = names.get(record.uuid) or record.name or (record.failover.name if record.failover else "")
-            self._add_driver(record, name, record.failover, last.get(record.uuid)).scan_disks(record)
+            with self._isolating(record.uuid):
+                driver = self._recover_driver(record, names.get(record.uuid, ""), last.get(record.uuid))
+                self._drivers[record.uuid] = driver
+                driver.scan_disks(record)
+
+    def _recover_driver(
+        self, record: Ownership, name: str, last: StateChange | None = None, worker: ReplicaWorker | None = None
+    ) -> GuestDriver:
+        if record.cluster and record.failover:  # the last driver may have ended before the claim was synced
+            self._records.update(record.uuid, lambda unchanged: unchanged)
+        name = name or record.name or (record.failover.name if record.failover else "")
+        return self._new_driver(record, name, record.failover, last, worker)
 
     @property
     def ports(self) -> tuple[int, int]:
@@ -172,7 +199,7 @@ class SecondaryService:
         return self._server.control_port, self._server.bulk_port
 
     def run(self) -> None:
-        """Serve until stop(). Re-raises an exception from any of the threads."""
+        """Serve until stop(). Re-raises an exception that belongs to no guest."""
         if self.on_ready:
             self._server.post(self.on_ready)
         try:
@@ -189,16 +216,16 @@ class SecondaryService:
     def close(self) -> None:
         """Close the server and then all drivers, even if one of them raises. Idempotent."""
         with ExitStack() as stack:
-            stack.callback(_close_all, [*self._drivers.values()])
+            stack.callback(_close_all, [*self._drivers.values(), *self._quarantined.values()])
             stack.callback(self._server.close)
-            self._drivers = {}
+            self._drivers, self._quarantined = {}, {}
 
     # ------------------------------------------------------------ commands, from other threads
 
     def status(self) -> SecondaryStatus:
         """Return a snapshot of the daemon and all its guests."""
         return SecondaryStatus(
-            domains=tuple(driver.status() for driver in list(self._drivers.values())),
+            domains=tuple(self._guest_statuses()),
             unsafe=unsafe_settings(self._options.unsafe),
             receive_buffer=self._budget.limit,
             receive_buffer_used=self._budget.used,
@@ -206,10 +233,58 @@ class SecondaryService:
             stopping=self._stopping,
         )
 
+    def _guest_statuses(self) -> list[ReplicaStatus]:
+        with self._guests_lock:
+            drivers, quarantined = list(self._drivers.values()), list(self._quarantined.values())
+        statuses = [*map(self._status_of, drivers), *(each.status() for each in quarantined)]
+        errors = self._internal_errors
+        return [replace(each, internal_error=errors[each.uuid]) if each.uuid in errors else each for each in statuses]
+
+    def _status_of(self, driver: GuestDriver) -> ReplicaStatus:
+        with self._reporting(driver.uuid):
+            status = driver.status()
+            json.dumps(codec.encode(status))  # one invalid field would fail the reply for all guests
+            return status
+        machine = driver.machine
+        return ReplicaStatus(  # what the agent and `failover --force` need
+            uuid=driver.uuid,
+            domain=driver.name or None,
+            state=str(machine.state),
+            since=time.time(),
+            not_ready=self._internal_errors[driver.uuid],
+            term=machine.term,
+            committed_epoch=machine.committed,
+            confirmable=machine.committed is not None and machine.peer.unreachable_ns > 0,
+            handover=machine.session.handover is not None and machine.session.handover == machine.committed,
+            suspect=machine.suspect or machine.session.outdated,
+        )
+
     def not_ready(self) -> list[str]:
         """List the guests that should be protected but could not fail over now, with the reasons."""
-        drivers = list(self._drivers.values())
-        return [f"{each.label}: {each.state}: {problem}" for each in drivers if (problem := each.not_ready())]
+        return [
+            f"{f'{each.domain} ({each.uuid})' if each.domain else each.uuid}: {each.state}: {each.not_ready}"
+            for each in self._guest_statuses()
+            if each.not_ready
+        ]
+
+    def commands(self) -> dict[str, Callable[..., Any]]:
+        """Return the handlers of the control socket, by command."""
+
+        def reported(handler: Callable[..., Any]) -> Callable[..., Any]:
+            @wraps(handler)
+            def run(guest: str, **arguments: Any) -> Any:
+                try:
+                    return handler(guest, **arguments)
+                except Exception as error:
+                    if not isinstance(error, CheckpointdError) and guest in self._drivers:
+                        self._report_error(guest, error)
+                    raise
+
+            return run
+
+        methods = (self.failover, self.release, self.claim, self.promote, self.cancel_promotion, self.drop_replica)
+        handlers = {method.__name__: method for method in methods} | self.disk_commands()
+        return {"status": self.status, **{name: reported(handler) for name, handler in handlers.items()}}
 
     def failover(self, guest: str) -> None:
         """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises
@@ -224,21 +299,30 @@ class SecondaryService:
         """Close the volumes of `guest`, a UUID, and drop its memory, for `failover --force` and `discard`. A complete
         replica is dropped only with `replica`. Raises OwnershipError.
         """
-        driver = self._drivers.get(guest)
-        if driver is None:
+        if guest not in self._drivers and guest not in self._backoffs:
             return
         released: queue.SimpleQueue[bool] = queue.SimpleQueue()
+
+        def call() -> None:
+            with self._isolating(guest):
+                if driver := self._drivers.get(guest):
+                    driver.release(reason, replica=replica, then=released.put)
+                else:
+                    released.put(guest not in self._quarantined or self._quarantined[guest].release(replica=replica))
+
         self._releasing = True
         try:
-            self._server.post(lambda: driver.release(reason, replica=replica, then=released.put))
+            self._server.post(call)
             with suppress(queue.Empty):
                 if released.get(timeout=RELEASE_TIMEOUT):
                     return
         finally:
             self._releasing = False
+        driver = self._drivers.get(guest)
+        label, state = (driver.label, driver.state) if driver else (guest, SecondaryState.QUARANTINED)
         raise OwnershipError(
-            f"The secondary still uses its copy of {driver.label} (state {driver.state}). Ownership is unchanged. Stop "
-            "the guest's primary, check `checkpointd status`, and retry."
+            f"The secondary still uses its copy of {label} (state {state}). Ownership is unchanged. Stop the guest's "
+            "primary, check `checkpointd status`, and retry."
         )
 
     def claim(self, guest: str, term: int) -> None:
@@ -300,6 +384,15 @@ class SecondaryService:
         results: queue.SimpleQueue[CheckpointdError | None] = queue.SimpleQueue()
 
         def call() -> None:
+            if guest not in self._quarantined:
+                with self._isolating(guest):
+                    return execute()
+            quarantine = self._quarantined[guest]
+            dropped = await_replica and quarantine.release(replica=False)  # the next driver reads the record
+            results.put(None if dropped else DaemonError(str(quarantine.reason)))
+            return results.put(None)
+
+        def execute() -> None:
             try:
                 record = self._records.load(guest)
                 driver = self._follow(record)
@@ -349,41 +442,53 @@ class SecondaryService:
 
     def _on_control(self, peer: Peer, header: Header, message: Message) -> None:
         if isinstance(message, messages.Hello):
-            self._on_hello(peer, message)
+            with self._isolating(message.info.uuid):
+                self._on_hello(peer, message)
         elif isinstance(message, messages.CheckRequest):
-            self._on_check_request(peer, header, message)
+            with self._reporting(message.uuid):
+                self._on_check_request(peer, header, message)
         elif isinstance(message, messages.StartRequest):
-            self._on_start_request(peer, header, message)
+            with self._isolating(message.uuid):
+                self._on_start_request(peer, header, message)
         elif isinstance(message, messages.Handover):
-            self._on_handover(peer, header, message.uuid)
-        elif driver := self._driver_of(peer, header):
-            driver.on_control(peer, message)
-        elif isinstance(message, messages.EngineLost) and (refused := self._supervisor_refusal(message.uuid, header)):
-            self._server.send(peer, refused, session=header.session, term=refused.term)
+            with self._isolating(message.uuid):
+                self._on_handover(peer, header, message.uuid)
+        elif guest := self._driver_of(peer, header) or self._quarantine_of(peer, header):
+            with self._isolating(guest.uuid):
+                guest.on_control(peer, message)
+        elif isinstance(message, messages.EngineLost):
+            with self._isolating(message.uuid):
+                self._on_unknown_supervisor(peer, header, message.uuid)
         else:
             self._dropped[header.kind.name] += 1
 
     def _on_bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
-        if driver := self._driver_of(peer, header):
-            driver.on_bulk(peer, header, payload)
-        else:
+        if (driver := self._driver_of(peer, header)) is None:
             self._dropped[header.kind.name] += 1
+            return
+        try:
+            driver.on_bulk(peer, header, payload)
+        except FrameError:  # the peer's fault, which the server reports
+            raise
+        except Exception as error:  # noqa: BLE001 - logged
+            self._quarantine(driver.uuid, error)
 
     def _on_bad_frame(self, peer: Peer, error: FrameError) -> None:
         self._metrics.bad_frame()
-        for driver in self._drivers.values():
-            driver.on_bad_frame(peer, str(error))
+        self._each(lambda driver: driver.on_bad_frame(peer, str(error)))
 
     def _driver_of(self, peer: Peer, header: Header) -> GuestDriver | None:
-        for driver in self._drivers.values():
-            if driver.owns(peer, header):
-                return driver
-        return None
+        return next(iter(self._each(lambda driver: driver if driver.owns(peer, header) else None)), None)
+
+    def _quarantine_of(self, peer: Peer, header: Header) -> Quarantine | None:
+        return next((each for each in self._quarantined.values() if each.owns(peer, header)), None)
 
     def _on_check_request(self, peer: Peer, header: Header, check: messages.CheckRequest) -> None:
         driver = self._drivers.get(check.uuid)
         guest_here = self._runs_other_domain(check.uuid, check.domain) is not False
         facts = driver.replica_facts(check.domain) if driver else ReplicaFacts()
+        if quarantine := self._quarantined.get(check.uuid):
+            facts = ReplicaFacts(problem=quarantine.reason)
         self._preflight.respond(peer, header, check, guest_here=guest_here, facts=facts)
 
     def _on_start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
@@ -403,7 +508,7 @@ class SecondaryService:
             record,
             Lineage(request.generations, request.domain),
             running=running is not False,
-            replica=driver is not None and driver.may_promote,
+            replica=driver.may_promote if driver else self._has_quarantined_replica(request.uuid),
             term=request.cluster_term,
         )
         if driver and refusal is None and admits(record, peer.key.decode(), request.cluster_term):
@@ -418,7 +523,7 @@ class SecondaryService:
     def _on_handover(self, peer: Peer, header: Header, uuid: str) -> None:
         """Without a reply, the primary keeps its guest paused and repeats the message."""
         driver = self._drivers.get(uuid)
-        if driver is not None and driver.on_handover(peer, header):
+        if self._has_quarantined_replica(uuid) or (driver is not None and driver.on_handover(peer, header)):
             return
         try:
             record = self._records.load(uuid)
@@ -430,16 +535,24 @@ class SecondaryService:
             reply = handover.from_record(record, header.term, guest_here=self._runs_other_domain(uuid, quiet=True))
         self._server.send(peer, reply, session=header.session, term=header.term)
 
-    def _supervisor_refusal(self, uuid: str, header: Header) -> messages.Refused | None:
-        if (driver := self._drivers.get(uuid)) is None:
-            return None
-        return driver.supervisor_refusal(header.session, lambda: bool(self._runs_other_domain(uuid, quiet=True)))
+    def _on_unknown_supervisor(self, peer: Peer, header: Header, uuid: str) -> None:
+        def is_running() -> bool:
+            return bool(self._runs_other_domain(uuid, quiet=True))
+
+        if (driver := self._drivers.get(uuid)) and (refused := driver.supervisor_refusal(header.session, is_running)):
+            self._server.send(peer, refused, session=header.session, term=refused.term)
+        else:
+            self._dropped[header.kind.name] += 1
 
     def _on_hello(self, peer: Peer, hello: messages.Hello) -> None:
         info, uuid = hello.info, hello.info.uuid
         retry = self._unanswered.pop(uuid, None) is not None
         try:
             record = self._records.load(uuid)
+            if quarantine := self._quarantined.get(uuid):
+                if self._runs_other_domain(uuid, identity_of(info), quiet=True) is False:
+                    quarantine.on_hello(peer, hello)
+                return
             driver = self._follow(record)
             if hello.managed and not self._admits_managed(peer, hello, record, driver):
                 return
@@ -495,6 +608,7 @@ class SecondaryService:
 
     def _remove_driver(self, driver: GuestDriver) -> None:
         del self._drivers[driver.uuid]
+        driver.disconnect()
         driver.close()
 
     def _other_replica_pages(self, driver: GuestDriver | None, info: DomainInfo) -> int:
@@ -503,33 +617,35 @@ class SecondaryService:
         """
         if driver is not None and (driver.ram_pages >= info.ram_pages or driver.failed_over):
             return 0
-        return sum(other.ram_pages for other in self._drivers.values() if other is not driver)
+        return sum(self._each(lambda other: 0 if other is driver else other.ram_pages))
 
     def _check_vm_memory(self) -> str | None:
-        drivers, journal = self._drivers.values(), self._options.disk_journal
-        vm_bytes = sum(secondary_vm_memory(info, journal) for each in drivers if (info := each.secondary_vm_guest))
-        return self._admission.check_secondary_vms(sum(each.ram_pages for each in drivers), vm_bytes)
+        journal = self._options.disk_journal
+        vm_bytes = sum(secondary_vm_memory(info, journal) for info in self._each(lambda each: each.secondary_vm_guest))
+        return self._admission.check_secondary_vms(sum(self._each(lambda each: each.ram_pages)), vm_bytes)
 
     def _admit(self, record: Ownership) -> GuestDriver:
         """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
         if len(self._drivers) >= MAX_DOMAINS:
-            for driver in [driver for driver in self._drivers.values() if driver.is_obsolete]:
-                self._remove_driver(driver)
+            self._each(lambda driver: self._remove_driver(driver) if driver.is_obsolete else None)
         if len(self._drivers) >= MAX_DOMAINS:
             raise CheckpointdError(
                 f"The secondary has reached its limit of {MAX_DOMAINS} guests. Use another secondary for this guest."
             )
-        return self._add_driver(record)
+        self._drivers[record.uuid] = driver = self._new_driver(record)
+        return driver
 
-    def _add_driver(
+    def _new_driver(
         self,
         record: Ownership,
         name: str = "",
         unfinished: FailoverRecord | None = None,
         last: StateChange | None = None,
+        worker: ReplicaWorker | None = None,
     ) -> GuestDriver:
-        worker = ReplicaWorker(
-            self._budget,
+        budget = self._budget.account()
+        worker = worker or ReplicaWorker(
+            budget,
             self._hypervisor.restorer(self._failover_log),
             self._failover_log,
             record.uuid,
@@ -537,7 +653,7 @@ class SecondaryService:
                 record.uuid,
                 self._records.host_dir,
                 self._options.disk_journal,
-                self._budget,
+                budget,
                 self._hypervisor.volumes,
                 undo_limit=self._options.disk_undo_log,
             ),
@@ -549,14 +665,12 @@ class SecondaryService:
         if name:
             self._metrics.name(record.uuid, name)
         metrics = self._metrics.domain(record.uuid)
-        driver = GuestDriver(record, self._context, self._server, worker, metrics, unfinished, last, name)
-        self._drivers[record.uuid] = driver
-        return driver
+        link = GuardedLink(self._server, partial(self._quarantine, record.uuid))
+        return GuestDriver(record, self._context, link, worker, metrics, unfinished, last, name)
 
     def _neighbours(self, uuid: str, host: HostIdentity) -> list[PeerLiveness]:
         scope = fence_scope(self._options, self._hypervisor, host)
-        others = [driver.liveness_in(scope) for driver in list(self._drivers.values()) if driver.uuid != uuid]
-        return [each for each in others if each]
+        return self._each(lambda driver: None if driver.uuid == uuid else driver.liveness_in(scope))
 
     def _on_state_change(self, change: StateChange) -> None:
         wake_agent(self._options.run_dir)
@@ -577,28 +691,125 @@ class SecondaryService:
 
         A primary is not asked while its host may be fenced for another guest, because its guest would be lost too.
         """
-        drivers = list(self._drivers.values())
-        at_risk = [driver for driver in drivers if driver.may_need_fence(self._stop_requested_ns)]
-        may_exit = True
-        for driver in drivers:  # all of them, because each logs what it waits for
-            exposed = any(each is not driver and each.primary_machine == driver.primary_machine for each in at_risk)
-            may_exit &= driver.may_exit(may_request=not exposed)
-        return may_exit
+        since_ns = self._stop_requested_ns
+        at_risk = self._each(lambda each: (each, each.primary_machine) if each.may_need_fence(since_ns) else None)
+
+        def may_exit(driver: GuestDriver) -> bool:
+            exposed = any(each is not driver and machine == driver.primary_machine for each, machine in at_risk)
+            return driver.may_exit(may_request=not exposed)
+
+        return all(self._each(may_exit)) and not any(each.may_have_replica for each in self._quarantined.values())
 
     def _tick(self) -> None:
         if self._stopping and not self._releasing and self._may_exit():  # first, so that no driver starts a fence
             self._server.stop()
             return
-        for peer, hello in list(self._unanswered.values()):
-            self._on_hello(peer, hello)
+        for uuid, (peer, hello) in list(self._unanswered.items()):
+            with self._isolating(uuid):
+                self._on_hello(peer, hello)
         now_ns = self._clock()
-        for driver in self._drivers.values():
-            driver.tick(now_ns)
+        for uuid, quarantine in list(self._quarantined.items()):
+            with self._isolating(uuid):
+                if quarantine.advance() and now_ns >= self._backoffs[uuid].due_ns:
+                    self._restart(quarantine)
+        self._each(lambda driver: driver.tick(now_ns))
         self._metrics.receive_buffer(self._budget.used)
         self._metrics.auth_failures(self._server.denied)
 
+    # ------------------------------------------------------------ internal errors
 
-def _close_all(drivers: list[GuestDriver]) -> None:
+    @contextmanager
+    def _isolating(self, uuid: str) -> Iterator[None]:
+        """Quarantine the guest at an exception. Only for the server thread."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - logged
+            self._quarantine(uuid, error)
+
+    @contextmanager
+    def _reporting(self, uuid: str) -> Iterator[None]:
+        """Only raise the alarm at an exception, because the block changes nothing. Thread-safe."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - logged
+            self._report_error(uuid, error)
+
+    def _each(self, call: Callable[[GuestDriver], Result | None]) -> list[Result]:
+        """Return the results of `call` for all drivers, without None. An exception quarantines that driver's guest."""
+        results = []
+        for uuid, driver in list(self._drivers.items()):
+            try:
+                if uuid in self._drivers and (result := call(driver)) is not None:
+                    results.append(result)
+            except Exception as error:  # noqa: BLE001 - logged
+                self._quarantine(uuid, error)
+        return results
+
+    def _report_error(self, uuid: str, error: Exception) -> None:
+        """Raise the alarm for an internal error. A repetition is not logged. Thread-safe."""
+        if isinstance(error, StateError) and uuid not in self._drivers:  # from loading the record, which is no bug
+            problem = Problem("record-unreadable", str(error))
+        elif failpoints.strict():
+            raise error
+        else:
+            problem = problems.internal_error(error)
+        metrics = self._metrics.domain(uuid)
+        metrics.internal_error()
+        if problem != self._internal_errors.get(uuid):
+            self._internal_errors[uuid] = problem
+            driver = self._drivers.get(uuid)
+            events = "".join(f"\n{line}" for line in driver.trace.lines()[-EVENTS_LOGGED:]) if driver else ""
+            log.error("%s: %s Other guests are not affected.%s", uuid, problem, events, exc_info=error)
+
+    def _quarantine(self, uuid: str, error: Exception) -> None:
+        self._report_error(uuid, error)
+        cause, backoff, now_ns = self._internal_errors[uuid], self._backoffs[uuid], self._clock()
+        metrics = self._metrics.domain(uuid)
+        metrics.quarantined()
+        if now_ns >= backoff.due_ns:  # errors while it waits must not postpone the next attempt forever
+            backoff.on_error(now_ns)
+        if quarantine := self._quarantined.get(uuid):
+            quarantine.cause = cause
+            return
+        with self._guests_lock:
+            driver = self._drivers.pop(uuid, None)
+            self._quarantined[uuid] = quarantine = Quarantine(uuid, driver, cause, self._server, self._records)
+        if driver:
+            driver.disconnect()
+        states = driver.machine.state if driver else SecondaryState.WAITING, SecondaryState.QUARANTINED
+        change = history.StateChange(
+            "secondary", quarantine.name, uuid, *states, str(cause), time.time(), True, cause.code
+        )
+        with self._reporting(uuid):
+            self._on_state_change(change)
+
+    def _has_quarantined_replica(self, uuid: str) -> bool:
+        return uuid in self._quarantined and self._quarantined[uuid].may_have_replica
+
+    def _restart(self, quarantine: Quarantine) -> None:
+        """Replace a quarantine by a new driver, unless its replica has to be closed first."""
+        uuid = quarantine.uuid
+        record = self._records.load(uuid)
+        if failed := quarantine.driver_with_replica(record):
+            driver = self._recover_driver(record, quarantine.name, worker=failed.worker)
+            driver.inherit(failed, record, quarantine.cause)
+        elif quarantine.advance():
+            OverwriteCheck(self._records, self._hypervisor, uuid).end()
+            driver = self._recover_driver(record, quarantine.name)
+            driver.scan_disks(record)
+        else:
+            return
+        with self._guests_lock:  # the agent must not see the state from before inherit()
+            self._drivers[uuid] = driver
+            del self._quarantined[uuid]
+            driver.report_restart(quarantine.cause)
+
+
+def _log_check_error(error: Exception) -> None:
+    log.error("Cannot answer `checkpointd check`. %s", problems.internal_error(error), exc_info=error)
+
+
+def _close_all(drivers: list[GuestDriver | Quarantine]) -> None:
     """Close drivers concurrently, because each may wait for an xl process to exit."""
     if not drivers:
         return

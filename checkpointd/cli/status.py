@@ -393,6 +393,8 @@ def _role_notes(guest: GuestStatus) -> Iterator[str]:
         yield from _primary_disk_notes(guest.disks) if guest.disks else ()
     elif isinstance(guest, ReplicaStatus):
         yield from replica_disk_notes(guest, guest.disks) if guest.disks else ()
+        if guest.internal_error and guest.internal_error.message not in str(guest.not_ready or guest.reason):
+            yield f"Earlier: {guest.internal_error}"
         if guest.unverified:
             yield f"Cannot be tested before a failover: {'; '.join(guest.unverified)}."
 

@@ -30,7 +30,7 @@ class EngineState(StrEnum):
 class ReplicaState(StrEnum):
     """The guest's replica in this host's secondary."""
 
-    UNRESPONSIVE = "unresponsive"  # the secondary does not respond, so it may have a replica
+    UNRESPONSIVE = "unresponsive"  # the secondary does not respond, or has quarantined what may be a replica
     SYNCING = "syncing"  # no epoch is committed
     STANDBY = "standby"  # an epoch is committed, and the owner is reachable
     PEER_LOST = "peer-lost"  # an epoch is committed, and the owner has timed out

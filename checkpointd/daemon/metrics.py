@@ -467,13 +467,21 @@ class SecondaryMetrics(Metrics):
         )
         self._bad_frames = self._counter("bad_frames", "Frames that violated the protocol.")
         self._receive_buffer = self._gauge("receive_buffer_bytes", "Memory used by incoming epochs.")
+        self.on_error: Callable[[str, Exception], None] | None = None  # (UUID, error in a scrape); None: it is raised
         self.registry.register(self)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the series of all guests, each family once."""
         families: dict[str, Metric] = {}
-        for replica in list(self._replicas.values()):
-            for family in replica.registry.collect():
+        for uuid, replica in list(self._replicas.items()):
+            try:
+                collected = list(replica.registry.collect())
+            except Exception as error:
+                if self.on_error is None:
+                    raise
+                self.on_error(uuid, error)
+                collected = list(replica.essential.collect())
+            for family in collected:
                 families.setdefault(family.name, family)
                 if families[family.name] is not family:
                     families[family.name].samples += family.samples
@@ -499,8 +507,9 @@ class SecondaryMetrics(Metrics):
         self._names[uuid] = name
 
     def domain(self, uuid: str) -> ReplicaMetrics:
-        """Create the metrics of one guest, and include them in every later scrape."""
-        self._replicas[uuid] = ReplicaMetrics(uuid, self._states, self._clock)
+        """Return the metrics of one guest, and include them in every later scrape."""
+        if uuid not in self._replicas:
+            self._replicas[uuid] = ReplicaMetrics(uuid, self._states, self._clock)
         return self._replicas[uuid]
 
 
@@ -520,6 +529,12 @@ class ReplicaMetrics(GuestMetrics):
         self._ready = self._gauge(
             "ready", "0 if a failover to this secondary would fail now. See `checkpointd status`."
         )
+        self._internal_error_at = self._gauge(
+            "internal_error_timestamp_seconds", "Time of the last internal error for this guest; 0 before the first."
+        )
+        self.essential = LabelledRegistry(self.labelled)  # scraped in place of `registry` if that raises
+        for metric in (self._states, self._alarms, self._internal_error_at):
+            self.essential.register(metric)
         self._split_brain = self._gauge("split_brain", "1 if a primary was rejected because both copies have changed.")
         self._failovers = each(self._counter("failovers", "Failovers, by cause.", "reason"), FAILOVER_REASONS)
         self._failover_duration = self._seconds(
@@ -556,6 +571,16 @@ class ReplicaMetrics(GuestMetrics):
 
     def rollback(self, nanoseconds: int) -> None:
         self._rollback.observe(nanoseconds / NS)
+
+    def internal_error(self) -> None:
+        self._internal_error_at.set(self._clock())
+        self.alarm()
+
+    def quarantined(self) -> None:
+        """Report the guest as not ready, in place of its failed driver."""
+        self.state("quarantined")
+        self.follow_ready(lambda: False)
+        self.follow_secondary_vm(lambda: None, lambda: False)
 
     def follow_secondary_vm(self, status: Callable[[], SecondaryVmStatus | None], vouched: Callable[[], bool]) -> None:
         """Call both functions at each scrape. `vouched` returns whether the VM is the copy to promote."""

@@ -12,7 +12,7 @@ from pathlib import Path
 FILE = Path(__file__).parents[1] / "runbook.md"  # a link in the checkout, and a file once installed
 # States that need an operator. The others are healthy or transient.
 NEEDS_ACTION = frozenset(
-    {"disconnected", "unprotected", "engine-lost", "active", "ended", "failed", "failover-interrupted"}
+    {"disconnected", "unprotected", "engine-lost", "active", "ended", "failed", "failover-interrupted", "quarantined"}
 )
 
 

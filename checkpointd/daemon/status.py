@@ -186,6 +186,7 @@ class ReplicaStatus(GuestStatus):
     fence_problem: Problem | None = None  # why fencing would fail
     suspect: Problem | None = None  # why the replica may be incorrect
     alarm: Problem | None = None  # the last alarm
+    internal_error: Problem | None = None  # the last internal error for this guest, since the secondary started
     host_dir: str = ""  # the directory with the guest's ownership record and disk journal
     warm: WarmDomainStatus | None = None  # null if the hypervisor keeps no warm domain
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import shlex
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -38,8 +39,12 @@ class FailoverLog:
         self.records = records
 
     def unfinished(self) -> list[FailoverRecord]:
-        """Return the failovers that earlier processes did not finish. Raises StateError."""
-        return [record.failover for record in self.records.records() if record.failover]
+        """Return the failovers that earlier processes did not finish. Unreadable records are skipped."""
+        found = []
+        for uuid in self.records.uuids():
+            with suppress(Exception):  # the secondary reports it when it loads that guest
+                found.append(self.load(uuid))
+        return [failover for failover in found if failover]
 
     def load(self, uuid: str) -> FailoverRecord | None:
         """Return the unfinished failover of one guest, if any. Raises StateError."""

@@ -30,8 +30,8 @@ ENVIRONMENT = "CHECKPOINTD_FAULTS"
 
 
 def strict() -> bool:
-    """Return whether a violated invariant must abort the process, as it does in tests. Otherwise the process
-    recovers.
+    """Return whether a violated invariant or an internal error must abort the process, as it does in tests. Otherwise
+    the process recovers.
     """
     return "CHECKPOINTD_STRICT" in os.environ
 

@@ -185,6 +185,16 @@ groups:
             The replica was invalidated. The guest is unprotected until a full sync completes. Check both hosts for
             memory errors. If there are none, report a bug with the output of `checkpointd diagnose`.
 
+      - alert: CheckpointdInternalError
+        expr: time() - max by (domain, uuid, instance) (checkpointd_internal_error_timestamp_seconds > 0) < 3600
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#internal-error"
+          summary: "The secondary on {{ $labels.instance }} had an internal error for {{ $labels.domain }}"
+          description: >-
+            This guest may be unprotected, or its failover may need an operator. Other guests are not affected. Run
+            `checkpointd status` on that host, and report a bug with the output of `checkpointd diagnose`.
+
       - alert: CheckpointdDiskMismatch
         # Regions that differ again after a repair, or that one host cannot read.
         expr: max by (domain, uuid) (checkpointd_disk_damaged_regions) > 0

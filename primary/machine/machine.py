@@ -225,7 +225,11 @@ class PrimaryMachine:
             case e.HelloAcked():
                 self._on_hello_ack(event)
             case e.RefusedReceived("storage", text):
-                self._wait_for_storage(text)
+                self._retry_session(problems.peer_storage_unusable(text))
+            case e.RefusedReceived("internal-error") if self._shutdown is not None and not self._end_sent:
+                self._on_invalidated()
+            case e.RefusedReceived("internal-error", text):
+                self._retry_session(problems.peer_internal_error(text))
             case e.RefusedReceived():
                 self._on_refused(event)
             case e.DigestsReceived():
@@ -431,11 +435,10 @@ class PrimaryMachine:
         if head and head.sent:
             self._emit(head.query(self._now))
 
-    def _wait_for_storage(self, cause: str) -> None:
-        """Run unprotected and retry later: the secondary has no replica, and its storage hangs or is too small."""
+    def _retry_session(self, problem: Problem) -> None:
+        """Run unprotected and retry later: the secondary has no replica, and cannot accept a session now."""
         if self.state is PrimaryState.STOPPING or self._retry_ns is not None:
             return
-        problem = problems.peer_storage_unusable(cause)
         if self._retry_after_ns == FIRST_RETRY_NS:
             self._emit(e.Alarm(problem))
         self._peer_has_no_replica()

@@ -60,6 +60,14 @@ SYNC_DEFERRED = Problem(
 )
 
 
+def peer_internal_error(text: str) -> Problem:
+    return Problem(
+        "peer-internal-error",
+        f"{text} The guest is unprotected, and the primary keeps retrying.",
+        "Report this as a bug, with the output of `checkpointd diagnose` from the secondary's host.",
+    )
+
+
 def peer_storage_unusable(cause: str) -> Problem:
     consequence = "The guest is unprotected, and the primary keeps retrying."
     return _caused(

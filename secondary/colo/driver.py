@@ -158,10 +158,15 @@ class SecondaryVmDriver:
             self._check_end()
             self._compare()  # the VM's input queue may have been full
 
+    def interrupt(self) -> None:
+        """Make a rollback fail soon, unless the VM is the copy to promote."""
+        if self._instance is not None and not self._guest.machine.promotes_vm:
+            self._instance.interrupt()
+
     def close(self) -> None:
-        """Join the rollback thread. Call this after ReplicaWorker.close(), which destroys the VM."""
-        self._stop_comparison()
+        """Join the rollback thread. Call this after ReplicaWorker.close(), which destroys the VM, or interrupt()."""
         self._jobs.close()
+        self._stop_comparison()
 
     # ------------------------------------------------------------ comparison
 

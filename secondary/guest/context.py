@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
@@ -32,6 +33,49 @@ class ServerLink(Protocol):
     def unwatch(self, fd: int) -> None: ...
 
 
+class GuardedLink:
+    """A ServerLink whose callbacks cannot end the server thread."""
+
+    def __init__(self, link: ServerLink, on_error: Callable[[Exception], None]) -> None:
+        """`on_error` is called on the server thread with each exception of a callback."""
+        self._link = link
+        self._on_error = on_error
+        self._watched: set[int] = set()
+        self._connected = True
+
+    def send(self, peer: Peer, message: messages.FromSecondary, *, session: int, term: int) -> SendResult:
+        return self._link.send(peer, message, session=session, term=term)
+
+    def send_bulk(self, peer: Peer, header: Header, payload: BytesLike = b"") -> SendResult:
+        return self._link.send_bulk(peer, header, payload)
+
+    def post(self, call: Callable[[], None]) -> None:
+        self._link.post(partial(self._run, call))
+
+    def watch(self, fd: int, on_readable: Callable[[], None]) -> None:
+        if self._connected:
+            self._link.watch(fd, partial(self._run, on_readable))
+            self._watched.add(fd)
+
+    def unwatch(self, fd: int) -> None:
+        if fd in self._watched:
+            self._watched.remove(fd)
+            self._link.unwatch(fd)
+
+    def disconnect(self) -> None:
+        """Run no more callbacks, not even those that are posted already. Only for the server thread."""
+        self._connected = False
+        for fd in list(self._watched):
+            self.unwatch(fd)
+
+    def _run(self, call: Callable[[], None]) -> None:
+        try:
+            if self._connected:
+                call()
+        except Exception as error:  # noqa: BLE001 - forwarded
+            self._on_error(error)
+
+
 @dataclass(frozen=True, slots=True)
 class DriverContext:
     """What the drivers of all guests share."""
@@ -48,7 +92,7 @@ class DriverContext:
     image_exists: Callable[[str], bool]  # (UUID): whether an earlier process left an image file
     is_running: Callable[[str], bool | None]  # (UUID): whether the promoted guest runs here; None: unknown. May block
     on_state: Callable[[StateChange], None]
-    # (UUID, the guest's host): the other guests that a fence of this guest would stop too. Thread-safe.
+    # (UUID, the guest's host): the other guests that a fence of this guest would stop too.
     neighbours: Callable[[str, HostIdentity], list[PeerLiveness]]
     check_vm_memory: Callable[[], str | None]  # why the secondary VMs of all guests do not fit into this host's memory
 

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.metrics import ReplicaMetrics
     from checkpointd.daemon.status import ReplicaStatus
     from checkpointd.ha.ownership import FailoverRecord, Ownership
-    from checkpointd.secondary.guest.context import DriverContext, ServerLink
+    from checkpointd.secondary.guest.context import DriverContext, GuardedLink
     from checkpointd.secondary.replica.worker import ReplicaWorker
     from checkpointd.util.domain_info import DomainInfo, HostIdentity
     from checkpointd.wire.frames import BytesLike
@@ -82,7 +82,7 @@ class GuestDriver:
         self,
         record: Ownership,
         context: DriverContext,
-        link: ServerLink,
+        link: GuardedLink,
         worker: ReplicaWorker,
         metrics: ReplicaMetrics,
         unfinished: FailoverRecord | None = None,
@@ -122,7 +122,7 @@ class GuestDriver:
             self.machine,
             worker,
             self._replica_jobs,
-            context.budget,
+            worker.budget,
             metrics,
             handle=self.handle,
             send=self._send,
@@ -153,6 +153,10 @@ class GuestDriver:
     @property
     def label(self) -> str:
         return self._reporter.label
+
+    @property
+    def name(self) -> str:
+        return self._reporter.name
 
     @property
     def state(self) -> SecondaryState:
@@ -777,3 +781,61 @@ class GuestDriver:
             self._disk_jobs.close()
             self._monitor.close()
         self._receiver.reset()
+
+    # ------------------------------------------------------------ after an internal error (quarantine.py)
+
+    @property
+    def worker(self) -> ReplicaWorker:
+        return self._worker
+
+    @property
+    def session(self) -> tuple[Peer, messages.Hello] | None:
+        """The connection and the HELLO of the last session."""
+        peer, hello = self._connections.peer, self._connections.hello
+        return (peer, hello) if peer and hello else None
+
+    def disconnect(self) -> None:
+        """Drop the results of all jobs from now on."""
+        self._link.disconnect()
+
+    def on_heartbeat_in_quarantine(self) -> None:
+        """Cancel a fence in progress, as any message of the primary does."""
+        self._liveness.on_message()
+
+    def stop(self) -> int | None:
+        """After disconnect(), complete the jobs and join the threads, but leave the worker open. Return its
+        `intact_epoch`. Blocks. Errors are logged.
+        """
+        for step in (
+            self._receiver.commit_acked,
+            self._colo.interrupt,
+            partial(self._fencer_jobs.close, self._fencer.close),
+            self._replica_jobs.close,
+            self._colo.close,
+            self._disk_jobs.close,
+            self._monitor.close,
+            self._receiver.reset,
+            self._worker.budget.release_all,
+        ):
+            try:
+                step()
+            except Exception:
+                log.exception("%s: A further internal error has occurred. Include it in the bug report.", self.uuid)
+        return self._worker.intact_epoch
+
+    def inherit(self, failed: GuestDriver, record: Ownership, cause: Problem) -> None:
+        """Continue the session and the replica of a stopped driver, with whose worker this one was built."""
+        assert failed.session is not None, "a replica belongs to a session"
+        self._connections.peer, self._connections.hello = peer, hello = failed.session
+        self._reporter.address, self._reporter.acked_ns = peer.address, failed._reporter.acked_ns
+        self._liveness.start_session(hello.info.host)
+        # A new detector would count as a heartbeat, and prevent the fence for the host's other guests.
+        self._liveness.detector = failed._liveness.detector
+        self._fencer.describe(hello.info, peer.address)
+        self._receiver.has_pages, self._handover_ns = True, failed._handover_ns
+        self.machine.inherit(failed.machine, record, cause)
+
+    def report_restart(self, cause: Problem) -> None:
+        """Report the end of the quarantine that `cause` had begun."""
+        self._alarm = cause
+        self._on_state_change(SecondaryState.QUARANTINED, self.state)

@@ -101,13 +101,17 @@ class Fencer:
         """Create the fence for a new session, while the primary is reachable."""
         self.close()
         self.clear_record()  # the guest runs on the primary, so an interrupted failover is obsolete
-        self._name, self._address = info.name, address
+        self.describe(info, address)
         try:
             self._fence = self._make_fence(info, address)
         except (CheckpointdError, OSError) as error:
             self._no_fence = Problem("no-fence", f"The primary's host cannot be fenced: {error}")
             return self._no_fence
         return None
+
+    def describe(self, info: DomainInfo, address: str) -> None:
+        """Set the guest and its primary for the failover record. Without start_session(), only an override fences."""
+        self._name, self._address = info.name, address
 
     def test_fence(self) -> Problem | None:
         """Test the fence without affecting the old guest. Call this on another thread, so that it delays no fence."""

@@ -14,7 +14,8 @@ Result = TypeVar("Result")
 class JobThread:
     """Runs blocking work, because the server thread serves all primaries and must not wait.
 
-    An exception in a job is re-raised on the server thread, and ends the daemon.
+    An exception in a job is re-raised on the server thread, and quarantines the guest. Later jobs are skipped,
+    because they may depend on the failed one: a commit would complete a torn image.
     """
 
     def __init__(self, name: str, post: Callable[[Callable[[], None]], None]) -> None:
@@ -22,11 +23,14 @@ class JobThread:
         self._post = post
         self._thread = ThreadPoolExecutor(1, name)
         self._closed = False
+        self._failed = False
 
     def submit(self, work: Callable[[], Result], then: Callable[[Result], None]) -> None:
         """Run `work` after all earlier jobs, then call `then` with its result on the server thread."""
 
         def run() -> None:
+            if self._failed:
+                return
             try:
                 result = work()
             except Exception as error:  # noqa: BLE001 - re-raised on the server thread
@@ -49,6 +53,7 @@ class JobThread:
         def fail() -> None:
             raise error
 
+        self._failed = True
         self._post(fail)
 
 

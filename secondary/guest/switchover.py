@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from checkpointd.util.problem import Problem
     from checkpointd.wire.frames import Header
     from checkpointd.wire.server import Peer
+
+log = logging.getLogger(__name__)
 
 
 class SwitchoverResponder:
@@ -35,7 +38,11 @@ class SwitchoverResponder:
         """Run `check`, which may hang, and then `send` the reply. A request that is repeated meanwhile is ignored."""
 
         def run() -> None:
-            problem = check()
+            try:
+                problem = check()
+            except Exception as error:  # the check changes nothing, so only the switchover fails
+                problem = problems.internal_error(error)
+                log.exception("The switchover is declined. %s", problem)
             self._link.post(lambda: send(messages.SwitchoverReply(problem or self._state_problem())))
 
         self._check.start(run)

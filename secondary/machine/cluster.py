@@ -230,6 +230,13 @@ class ClusterMachine(SecondaryMachine):
         else:
             super()._on_release(reason)
 
+    def _inherit_before_term(self, record: Ownership, cause: Problem) -> None:
+        if self.state is SecondaryState.CLAIMED:
+            self.reason = problems.CLAIMED
+        else:
+            self.suspect = cause
+            self._enter(SecondaryState.PEER_LOST, problems.replica_suspect(self.committed, cause))
+
     def _on_violation(self, violation: Problem) -> None:
         self.suspect = violation
         self._emit(ev.Alarm(violation, with_trace=True))

@@ -39,7 +39,7 @@ from fractions import Fraction
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import interrupted
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import FailoverPhase, Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import handshake, invariants, problems
@@ -112,6 +112,30 @@ class SecondaryMachine(MachineState):
             self._enter(SecondaryState.FAILOVER_INTERRUPTED, interrupted(unfinished))
         elif record.promoted:
             self._enter(SecondaryState.ACTIVE, problems.promoted_earlier(record.term))
+
+    def inherit(self, failed: MachineState, record: Ownership, cause: Problem) -> None:
+        """Take over the replica of a machine that an internal error has stopped (see recovery.is_replica_current()).
+        Call this before the first event. Only a failover that the record shows as decided continues by itself.
+        """
+        old = failed.session
+        self.session = replace(old, committed=old.replica_epoch, pending=[], abandoned=[], delayed_replies=None)
+        self._suspend_epochs()
+        self.term, self.next_epoch = max(self.term, failed.term), max(self.next_epoch, failed.next_epoch)
+        self.peer, self.suspect = failed.peer, failed.suspect
+        if self.failover.has_term:
+            self.failover.enter(FailoverStep.TERM_STORED)
+            self._enter(SecondaryState.PROMOTING, cause)
+        else:
+            self._inherit_before_term(record, cause)
+
+    def _inherit_before_term(self, record: Ownership, cause: Problem) -> None:
+        begun = record.failover if record.failover and record.failover.epoch == self.committed else None
+        if begun and begun.is_ahead_of(record) and begun.phase is not FailoverPhase.FENCING:
+            self.failover.enter(FailoverStep.FENCED)
+            self._enter(SecondaryState.PROMOTING, cause)
+        else:
+            self.suspect, self.failover.unproven_fence_epoch = cause, begun.epoch if begun else None
+            self._enter(SecondaryState.FAILED, problems.replica_suspect(self.committed, cause))
 
     def handle(self, event: ev.SecondaryEvent) -> list[ev.Instruction]:
         self._out = []
@@ -563,7 +587,7 @@ class SecondaryMachine(MachineState):
         recovering, self._recovering = self._recovering, False
         if recovering and self.reason and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILOVER_INTERRUPTED):
             self._emit(ev.Alarm(self.reason))
-            if self.failover.step is FailoverStep.RESUMED:
+            if self.failover.is_fenced:
                 self._promote()
         else:
             self._advance_failover(tick)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from checkpointd.util.problem import Problem
 
 _FORCE = "`checkpointd failover GUEST --force`"
+_ERROR_SHOWN = 200  # characters of an exception in a message, which must fit into REFUSED; the log has all
 _REPORT = "Report this as a bug, with the output of `checkpointd diagnose` from both hosts."
 _FORCE_IF_LOST = f"If the primary's host is lost, make sure that it is powered off, then run {_FORCE}."
 _DISCARD = "To drop this copy, run `checkpointd discard GUEST`."
@@ -97,6 +98,18 @@ def session_suspended(error: str) -> Problem:
 
 def term_not_stored(error: str) -> Problem:
     return Problem("term-not-stored", f"Cannot store the primary's term: {sentence(error)} The primary is refused.")
+
+
+def internal_error(error: Exception) -> Problem:
+    text = f"{type(error).__name__}: {error}"[:_ERROR_SHOWN].encode("ascii", "replace").decode()
+    return Problem("internal-error", f"Internal error in the secondary: {sentence(' '.join(text.split()))}", _REPORT)
+
+
+def quarantined(cause: Problem, *, may_have_replica: bool) -> Problem:
+    text = f"{cause.message} This host neither replicates nor starts the guest, and retries automatically."
+    if may_have_replica:
+        return Problem("replica-quarantined", f"{text} The replica may be the only copy, and is kept.", cause.hint)
+    return Problem(cause.code, text, cause.hint)
 
 
 def invariant_violated(what: str) -> Problem:

@@ -41,6 +41,7 @@ class SecondaryState(StrEnum):
     FAILOVER_INTERRUPTED = (
         "failover-interrupted"  # an earlier process died during or after fencing; there is no replica
     )
+    QUARANTINED = "quarantined"  # after an internal error, the guest has no state machine (guest/quarantine.py)
 
 
 # States in which this host has started the guest, whether or not it still runs.

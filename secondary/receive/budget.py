@@ -5,6 +5,14 @@ from __future__ import annotations
 import threading
 
 
+class _Pool:
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.used = 0
+        self.lock = threading.Lock()
+        self.waiting: dict[Reservation, bool] = {}  # the queue, in order; True: urgent
+
+
 class Budget:
     """Limits the total bytes of all reservations. Thread-safe.
 
@@ -15,10 +23,25 @@ class Budget:
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self.used = 0  # by all reservations
         # Only for Reservation:
-        self.lock = threading.Lock()
-        self.waiting: dict[Reservation, bool] = {}  # the queue, in order; True: urgent
+        self.pool = _Pool(limit)
+        self.reservations: set[Reservation] = set()  # made through this object, and not released
+
+    @property
+    def used(self) -> int:
+        """The bytes of all reservations."""
+        return self.pool.used
+
+    def account(self) -> Budget:
+        """Return a budget for one guest. It shares the limit and the queue, but has its own release_all()."""
+        account = Budget(self.limit)
+        account.pool = self.pool
+        return account
+
+    def release_all(self) -> None:
+        """Release the reservations of this account, whose owners have failed."""
+        for reservation in list(self.reservations):
+            reservation.release()
 
 
 class Reservation:
@@ -26,11 +49,13 @@ class Reservation:
 
     def __init__(self, budget: Budget) -> None:
         self.size = 0  # bytes
-        self._budget = budget
+        self._budget = budget.pool
+        self._account = budget.reservations
 
     def resize(self, size: int) -> bool:
         """Set the reservation to `size` bytes. Return False, and change nothing, if that exceeds the budget."""
         with self._budget.lock:
+            self._account.add(self)
             return self._resize(size)
 
     def claim(self, size: int, *, urgent: bool) -> bool:
@@ -39,6 +64,7 @@ class Reservation:
         """
         waiting = self._budget.waiting
         with self._budget.lock:
+            self._account.add(self)
             waiting[self] = urgent
             behind = not urgent and (any(waiting.values()) or next(iter(waiting)) is not self)
             if size > self.size and (behind or not self._resize(size)):
@@ -51,6 +77,7 @@ class Reservation:
         with self._budget.lock:
             self._budget.waiting.pop(self, None)
             self._resize(0)
+            self._account.discard(self)
 
     @property
     def place(self) -> int:

@@ -214,6 +214,12 @@ class EpochReceiver:
         self._metrics.lag(len(self._machine.pending))
         self._jobs.submit(lambda: self._worker.commit(part), lambda event: self._committed(part, event))
 
+    def commit_acked(self) -> None:
+        """Commit the epochs whose Commit instruction an internal error has prevented."""
+        for epoch in self._machine.pending:
+            if part := self._final.pop(epoch, None):
+                self._jobs.submit(partial(self._worker.commit, part), ignore_result)
+
     def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
         """Drop the replica. For the arguments, see ev.DropReplica."""
         if not keep_pages:

@@ -91,7 +91,7 @@ class ReplicaWorker:
     ) -> None:
         self.disks = disks
         self._overwrite_check = overwrite_check
-        self._budget = budget
+        self.budget = budget
         self._restorer = restorer
         self._failover_log = failover_log
         self._uuid = uuid
@@ -105,6 +105,7 @@ class ReplicaWorker:
         self._replica: Replica | None = None  # created for the first part
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
         self._vm_lost: Problem | None = None  # it has ended, and the term of its promotion is stored
+        self._intact = True  # no commit or audit of the replica has failed
         self.nbytes = 0  # size of the image at the last commit; readable from any thread
 
     # ------------------------------------------------------------ thread-safe
@@ -213,12 +214,14 @@ class ReplicaWorker:
         """Commit an admitted final part, and return the result as an event."""
         replica, key = self._replica, self._key
         started = self._clock()
+        intact, self._intact = self._intact, replica is None
         try:
             if replica is None or key is None:
                 return CommitFailed(part.epoch, "the replica is gone")
             failpoints.point("secondary.before-commit")
             audited, mismatches = replica.commit(part, key, lambda: self.disks.commit(part.epoch))
             if not mismatches:
+                self._intact = intact
                 self._describe(self._described)
                 self._restorer.committed(replica)
             failpoints.point("secondary.after-commit")
@@ -226,6 +229,12 @@ class ReplicaWorker:
             return CommitFailed(part.epoch, str(error))
         self.nbytes = replica.size
         return CommitDone(part.epoch, audited, mismatches, self._clock() - started)
+
+    @property
+    def intact_epoch(self) -> int | None:
+        """The epoch of a complete replica whose commits and audits have all succeeded; otherwise None."""
+        replica = self._replica
+        return replica.epoch if replica is not None and replica.is_complete and self._intact else None
 
     def _describe(self, description: GuestDescription | None) -> None:
         """Record the description of the replica's epoch, and pass it to the restorer."""
@@ -510,25 +519,29 @@ class ReplicaWorker:
         return self._replica is not None
 
     def close(self) -> None:
-        """Close the replica and the disks at the exit of the process."""
-        self._restorer.cancel_context_check()
-        self._close_vm()
-        if self._replica is not None:
-            self._export()
-        self._restorer.discard()
-        self._close_replica(remove=False)
+        """Close the replica and the disks at the exit of the process, or after an internal error."""
+        with ExitStack() as stack:  # the volumes are opened exclusively, so they are closed after any error
+            stack.callback(self.disks.close)
+            stack.callback(self._flush_before_close)
+            self._close_vm()
+            self._restorer.cancel_context_check()
+            if self._replica is not None:
+                self._export()
+            self._restorer.discard()
+            self._close_replica(remove=False)
+
+    def _flush_before_close(self) -> None:
         if problem := self.close_disks():
             log.error(
-                "%s: Cannot flush the guest's disks before exiting, so the volumes here may be outdated. %s",
+                "%s: Cannot flush the guest's disks before closing them, so the volumes here may be outdated. %s",
                 self._uuid,
                 problem,
             )
-        self.disks.close()
 
     def _ensure_replica(self) -> Replica:
         if self._replica is None:
             assert self._described is not None, "a session has started"
-            self._replica = Replica(self._uuid, self._described.info.nr_pfns, self._budget, directory=self._replica_dir)
+            self._replica = Replica(self._uuid, self._described.info.nr_pfns, self.budget, directory=self._replica_dir)
             self._replica.max_pages = self._described.info.max_pages
         return self._replica
 
@@ -549,7 +562,7 @@ class ReplicaWorker:
     def _close_replica(self, *, remove: bool) -> None:
         """Close the replica. `remove`: also delete its image file."""
         self._close_vm()
-        if self._replica is not None:
-            self._replica.close(remove=remove)
-            self._replica = None
-        self.nbytes = 0
+        replica, self._replica = self._replica, None  # first: after an error, it must not be started again
+        self.nbytes, self._intact = 0, True
+        if replica is not None:
+            replica.close(remove=remove)

@@ -182,6 +182,41 @@ def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_bra
     until(lambda: beta.has("two"), "the resync of the disk", PATIENCE)
 
 
+def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cluster) -> None:
+    alpha, beta = cluster.alpha, cluster.beta
+    beta.patch(
+        "import os\n"
+        "from checkpointd.secondary.guest import driver, quarantine\n"
+        "os.environ.pop('CHECKPOINTD_STRICT', None)\n"
+        "quarantine.LAST_DELAY_NS = 1\n"
+        "handle, left = driver.GuestDriver.handle, ['CommitDone', 'ClaimStored', 'RecordLoaded', 'GuestStarted']\n"
+        "def failing(self, event):\n"
+        "    if type(event).__name__ in left[:1]:\n"
+        "        raise KeyError(left.pop(0))\n"
+        "    handle(self, event)\n"
+        "driver.GuestDriver.handle = failing\n"
+    )
+    beta.run_secondary()
+    guest = alpha.boot()
+    engine = cluster.protect(alpha, beta)
+
+    def recovered(event: str, state: str) -> None:
+        until(lambda: event in str(beta.replica().get("internal_error")), f"the error at {event}", PATIENCE)
+        beta.await_replica(state)
+
+    recovered("CommitDone", "standby")
+    engine.state("protected")
+    alpha.write("one")
+    engine.kill()
+    guest.kill()
+    beta.claim(2)
+    recovered("ClaimStored", "claimed")
+    with pytest.raises(DaemonError, match="may be the only copy"):
+        beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+    recovered("GuestStarted", "active")
+    assert beta.read() == "one"
+
+
 def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None:
     """The old domain still has the guest's address, so the start fails after the volumes were handed over."""
     alpha, beta = cluster.alpha, cluster.beta

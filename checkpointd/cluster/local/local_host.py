@@ -116,6 +116,8 @@ class _Daemons:
 
     def replica(self, uuid: str) -> ReplicaReport | None:
         status = self.replicas.get(uuid)
+        if status and status.reason and status.reason.code == "replica-quarantined":
+            return ReplicaReport(state=ReplicaState.UNRESPONSIVE)
         if status is None or status.state not in _REPLICA_STATES:
             return None
         return ReplicaReport(state=_REPLICA_STATES[status.state], term=status.term, handover=status.handover)

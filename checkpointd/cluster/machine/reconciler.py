@@ -477,7 +477,8 @@ class _GuestStep:
         if replica and replica.state is ReplicaState.PROMOTING and replica.term == self.record.term:
             return True
         no_domain_yet = local.permitted and local.domain is DomainState.ABSENT and local.end is None
-        is_unknown = self.record.cause in _PROMOTIONS and no_domain_yet and not self.view.local.secondary_ready
+        responds = self.view.local.secondary_ready and not (replica and replica.state is ReplicaState.UNRESPONSIVE)
+        is_unknown = self.record.cause in _PROMOTIONS and no_domain_yet and not responds
         return is_unknown and not self._has_lasted("secondary not ready", PROCESS_LIMIT)
 
     # ------------------------------------------------------------ the owner without a domain

@@ -20,6 +20,7 @@ from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.net.packets import Datagram
 from checkpointd.secondary.disk import files
 from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire import messages as m
@@ -28,6 +29,7 @@ from checkpointd.wire.frames import Header, Kind, Vouch
 from checkpointd.wire.sockets import Endpoint
 from tests.support.fakes.disk_writes import zeroed
 from tests.support.fakes.xl_guest import STATIC
+from tests.support.internal_errors import fail_at_instruction, recover_quickly
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
 
@@ -240,6 +242,23 @@ def test_failover_after_vouch_promotes_vm_with_its_writes_despite_failed_steps(p
     assert "The running secondary VM was promoted" in status["reason"]["message"]
     assert [call for call in pair.vm.calls if call != "pause"] == ["drain", "promote", "promote", "close"]
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
+
+
+@pytest.mark.parametrize("step", [ev.ProbePeer, ev.StoreTerm, ev.StartGuest])
+@pytest.mark.parametrize("executed", [False, True])
+def test_internal_error_after_vouch_still_promotes_vm_with_its_writes(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, step: type, executed: bool
+) -> None:
+    pair.vouch()
+    recover_quickly(monkeypatch)
+    monkeypatch.setattr(EmbeddedRestorer, "resume", lambda *_: VM_DOMID)
+    fail_at_instruction(monkeypatch, step, executed=executed)
+    pair.engine.control.close()
+    if step is ev.ProbePeer:
+        until(lambda: pair.secondary.domain()["confirmable"], "a failover that waits for the operator")
+        pair.secondary.service.failover(INFO.uuid)
+    assert pair.secondary.wait_state(SecondaryState.ACTIVE)["internal_error"]
+    assert (pair.vm.calls.count("promote"), pair.disk, pair.checkpoint_started) == (1, b"confirmed", False)
 
 
 @pytest.mark.parametrize("pair", [{"promote_paused": True}], indirect=True)

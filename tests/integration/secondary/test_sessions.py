@@ -431,7 +431,8 @@ def test_restarted_secondary_acks_nothing_of_old_session(lab: SecondaryLab) -> N
     assert lab.secondary.fence.calls == []
 
 
-def test_unexpected_error_on_job_thread_ends_daemon(lab: SecondaryLab) -> None:
+def test_unexpected_error_in_strict_mode_ends_daemon(lab: SecondaryLab) -> None:
+    """Otherwise the quarantine would hide bugs from all other tests."""
     lab.secondary.fence.probe = lambda timeout: 1 // 0  # type: ignore[method-assign,assignment,return-value]  # planted
     lab.engine().protect()
     lab.engines[0].close()

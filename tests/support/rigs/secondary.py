@@ -228,8 +228,7 @@ class SecondaryRig:
 
     def close(self) -> None:
         """Exit as if by SIGKILL, because the scripted engines never invalidate their replicas."""
-        for driver in self.service._drivers.values():
-            driver.may_exit = lambda *, may_request: True  # type: ignore[method-assign]
+        self.service._may_exit = lambda: True  # type: ignore[method-assign]
         self.service.stop()
         self._thread.join(LIMIT_S)
         assert not self._thread.is_alive()

@@ -200,7 +200,7 @@ def test_every_state_is_classified() -> None:
     assert known >= PROTECTED_STATES | NOT_EXPECTED
     assert known - PROTECTED_STATES - NOT_EXPECTED == {
         *("connecting", "syncing", "disconnected", "invalidating", "unprotected", "handed-over"),
-        *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted"),
+        *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted", "quarantined"),
         *("peer-lost", "claiming", "claimed"),
     }
 

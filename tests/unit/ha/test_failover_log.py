@@ -68,11 +68,12 @@ def test_record_round_trips_until_cleared(failovers: FailoverLog) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"uuid": 3}', "\x00" * 5000])
-def test_unfinished_damaged_record_raises_with_remedy(failovers: FailoverLog, text: str) -> None:
+def test_damaged_record_raises_with_remedy_only_for_its_guest(failovers: FailoverLog, text: str) -> None:
     failovers.begin(RECORD)
     failovers.records.path(UUID).write_text(text)
     with pytest.raises(StateError, match="runs on one host only, then remove the file"):
-        failovers.unfinished()
+        failovers.load(UUID)
+    assert failovers.unfinished() == []
 
 
 @pytest.mark.parametrize("fenced", [False, True])

@@ -207,6 +207,10 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | states({**SECONDARY, "instance": "c"}, (5, ""), (1, "syncing"), (9, "standby")),
         {8: set(), 14: set()},
     ),
+    "an internal error in the secondary": (
+        series("internal_error_timestamp_seconds", SECONDARY, (5, 0), (65, 300)),
+        {4: set(), 6: {"InternalError"}, 69: set()},
+    ),
     "missed writes": (
         counter("audit_mismatches_total", SECONDARY, 5, 1, 64),
         {4: set(), 7: {"AuditMismatch"}, 69: set()},

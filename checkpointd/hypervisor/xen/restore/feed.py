@@ -59,7 +59,7 @@ class Feed:
         self.epoch: int | None = None  # the last epoch that was sealed
         self.applied: int | None = None  # the last epoch that xl has applied
         self.sent = 0  # total bytes of pages
-        self.error: CheckpointdError | OSError | None = None  # why the thread has failed
+        self.error: Exception | None = None  # why the thread has failed
         self._reservation = reservation
         self._info = info
         self._static = static_records
@@ -142,7 +142,7 @@ class Feed:
             self._feed()
         except InterruptedFeedError:
             pass
-        except (CheckpointdError, OSError) as error:
+        except Exception as error:  # noqa: BLE001 - the restorer reports it, also if it is a bug
             self.error = error
             try:
                 self.receiver.abort()

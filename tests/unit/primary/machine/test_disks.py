@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
@@ -163,9 +165,16 @@ def test_guest_end_during_resync_skips_last_writes() -> None:
     assert e.SendEnd(EndReason.POWEROFF) in machine.handle(e.GuestEnded(EndReason.POWEROFF), 110 * MS)
 
 
-def test_refusal_for_storage_opens_output_and_retries_with_backoff() -> None:
+def test_refusal_for_internal_error_while_stopping_opens_output_and_exits() -> None:
+    machine = p.PrimaryMachine(BASE, 1, 0, buffering=True, replicated=True)
+    assert e.SendInvalidate in kinds(machine.handle(e.StopRequested(), 0))
+    assert {e.UnplugOutput, e.Exit} <= set(kinds(machine.handle(e.RefusedReceived("internal-error", "A bug.", 1), 0)))
+
+
+@pytest.mark.parametrize("code", ["storage", "internal-error"])
+def test_temporary_refusal_opens_output_and_retries_with_backoff(code: str) -> None:
     machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0, buffering=True, replicated=True)
-    refusal = e.RefusedReceived("storage", "/dev/vg/web is too small", 1)
+    refusal = e.RefusedReceived(code, "/dev/vg/web is too small", 1)
     assert e.UnplugOutput in kinds(machine.handle(refusal, 0))
     assert machine.state is p.PrimaryState.CONNECTING
     assert refusal.text in str(machine.reason)
