@@ -55,7 +55,7 @@ def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership
     if replica.copy_to_promote == "secondary-vm":
         data = f"memory and disks of the secondary VM, which has run from epoch {replica.committed_epoch}"
     elif replica.copy_to_promote == "disks":
-        data = "the disks of the secondary VM, with all confirmed writes. That VM has ended, so the guest boots"
+        data = "the disks of the secondary VM, with all its writes. That VM has ended, so the guest boots"
     elif replica.secondary_vm and replica.secondary_vm.lost:
         data += (
             ". The secondary VM has ended, so all later changes are LOST, including those that the guest has confirmed "

@@ -154,7 +154,7 @@ class GuestReporter:
             return Problem("switched-over", f"{text} {self._machine.reason}")
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
         if self._machine.session.boots:
-            text += " The secondary VM had ended, so the guest was booted from its disks, with all confirmed writes."
+            text += " The secondary VM had ended, so the guest was booted with that VM's disk writes."
         elif self._machine.session.vouched:
             text += " The running secondary VM was promoted, so the output since that epoch remains valid."
         elif self._machine.session.vm_lost:

@@ -224,7 +224,7 @@ def vm_lost_in_promotion(cause: str) -> Problem:
     return Problem(
         "failover-epoch-lost",
         f"The secondary VM cannot be promoted: {sentence(cause)} The guest's memory is lost. Its disks on "
-        "this host have all confirmed writes.",
+        "this host have all writes of that VM.",
         "In a cluster, the agent boots the guest. Otherwise boot it on this host; the secondary detects it within "
         "10 s. See `checkpointd runbook failover-epoch-lost`.",
     )

@@ -159,6 +159,7 @@ PLANS = [
     steady("secondary.after-vouch", VM_AND_MACHINE, 38),
     steady("secondary-vm.restored", MACHINE, 38),
     during_failover("disk.merge-committed", GUEST, SECONDARY_ONLY, 38),
+    during_failover("secondary.after-fence", MACHINE, VM_ONLY, 38),
 ]
 
 

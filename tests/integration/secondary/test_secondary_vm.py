@@ -184,7 +184,7 @@ class Pair:
             patch.setattr(daemons, "find", lambda *_: (service, service.status().domains[0]))
             patch.setattr(ownership_commands, "send_command", lambda *_, guest: service.failover(guest))
             report = ownership_commands.failover(self.lab.directory, self.lab.directory, INFO.uuid, None)
-        assert "with all confirmed writes" in report.data
+        assert "with all its writes" in report.data
         return self.secondary.wait_state(SecondaryState.ACTIVE)
 
     @property
