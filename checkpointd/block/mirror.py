@@ -226,11 +226,7 @@ class MirroredDisks:
         self._publish_progress()
 
     def _publish_progress(self) -> None:
-        """Store the position and the remaining bytes of the copy in the write log."""
-        for number, disk in enumerate(self._disks):
-            if disk.left:
-                self.write_log.set_copy_position(number, disk.first_left)
-                break
+        """Store the remaining bytes of the copy in the write log."""
         self.write_log.copy_left = sum(disk.left for disk in self._disks)
 
 
@@ -293,11 +289,6 @@ class _Disk:
     def is_copying(self) -> bool:
         """Whether regions are left that this disk is able to copy."""
         return self.left > 0 and self.machine.state in (MirrorState.MIRRORED, MirrorState.COPYING)
-
-    @property
-    def first_left(self) -> int:
-        """The first region that may still have to be copied, unless `left` is 0."""
-        return min([*self._submitted[:1], *self._pending[:1]], default=0)
 
     def poll(self, *, hold_copy: bool) -> None:
         """Read the mirror's status, and perform the resulting steps. An error is logged once, and the next poll

@@ -549,7 +549,7 @@ class ReplicaMetrics(GuestMetrics):
             "delta_parts_rejected", "Parts whose delta base did not match, and that were requested uncompressed."
         )
         self._disks_synced = self._gauge("disks_synced_epoch", "The last epoch written to the replica volumes.")
-        self._disks_copied = self._gauge("disks_resynced_bytes", "Bytes received by the current disk resync.")
+        self._disks_copied = self._gauge("disks_resynced_bytes", "Bytes that are in sync during a disk resync.")
         self._disks_journal = self._gauge("disks_journal_ratio", "Used fraction of the disk journal.")
         self._undo_bytes = self._gauge("disks_undo_log_bytes", "Size of the undo log of the current disk resync.")
         self._undo_overflowed = self._gauge(

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import errno
 import os
+import struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.native.library import ffi, lib
 from checkpointd.util.errors import NativeError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from checkpointd._native import CData
 
 REGION_BYTES: Final = int(lib.CK_REGION_BYTES)  # the granularity at which the last write to a disk is tracked
 # Bytes of records per frame, the same as for a frame of pages.
+_RECORD = struct.Struct("<IIQQ8x")  # disk, flags, offset and bytes of struct ck_write
 FRAME_BYTES: Final = 1 << 20
 # s; logging a write takes under a millisecond, unless the writer is stopped or starved of CPU time.
 WRITER_TIMEOUT: Final = 0.5
@@ -123,17 +125,6 @@ class WriteLog:
         self._state.copy_left = left
 
     @property
-    def copy_from(self) -> int:
-        """The first region of the requested copy that may not be recorded completely, counted across all disks. The
-        number of all regions if the copy is complete.
-        """
-        return int(self._state.copy_from if self._state.copy_left else self._state.nr_regions)
-
-    def set_copy_position(self, disk: int, region: int) -> None:
-        """Set `copy_from`. Only the process that serves the disks may do this, before it sets `copy_left`."""
-        self._state.copy_from = self._state.first_region[disk] + region
-
-    @property
     def sessions(self) -> list[int]:
         """The last sessions whose resume points refer to this log's epochs (ResumePoint.session), newest first."""
         return [session for session in self._state.sessions if session]
@@ -178,6 +169,11 @@ class WriteLog:
         """The number of disks."""
         return int(self._state.nr_disks)
 
+    @property
+    def sizes(self) -> list[int]:
+        """The size of each disk, in bytes."""
+        return [*self._state.disk_bytes[0 : self.disks]]
+
     def regions(self, disk: int) -> int:
         """Return how many regions a disk has. The last one may be shorter than the others."""
         return int(-(-self._state.disk_bytes[disk] // REGION_BYTES))
@@ -208,6 +204,15 @@ class WriteLog:
     def close(self) -> None:
         """Unmap the log. Idempotent. The views from take() become invalid."""
         ffi.release(self._log)
+
+
+def extents(piece: memoryview) -> Iterator[tuple[int, int, int]]:
+    """Yield disk, offset and length in bytes of each record in a piece from WriteLog.take()."""
+    at = 0
+    while at < len(piece):
+        disk, zeros, offset, length = _RECORD.unpack_from(piece, at)
+        at += _RECORD.size + (0 if zeros else length)
+        yield disk, offset, length
 
 
 def _check(status: int) -> None:

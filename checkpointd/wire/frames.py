@@ -35,6 +35,7 @@ _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
 _VOUCH: Final = struct.Struct("<QQ")
 AUDIT_ENTRY: Final = struct.Struct("<Q16s")  # pfn, digest of its page under the session's key
+RESYNC_ENTRY: Final = struct.Struct("<III")  # disk, first region, the first region after the range
 UNCHANGED_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
 REGIONS_MAX: Final = 64  # in one REGIONS_REQUEST; reading this many takes a second on a slow disk
 
@@ -107,6 +108,7 @@ class Kind(IntEnum):
     UNCHANGED = 0x8B
     PROGRESS = 0x8C
     MIRROR = 0x8D
+    RESYNC = 0x8E
 
     DIGESTS = 0xC1
     BULK_ACK = 0xC2
@@ -198,6 +200,7 @@ _SHAPES: Final = {
     Kind.WRITES: _shape(_IN_PART, low=32, high=BULK_PAYLOAD_MAX, unit=32),
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.UNCHANGED: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
+    Kind.RESYNC: _shape(_IN_PART, low=12, high=BULK_PAYLOAD_MAX, unit=12),
     Kind.PROGRESS: _shape(_IN_PART, low=24, high=72, unit=16, offset=8),
     Kind.MIRROR: _shape("flags sequence", low=24, high=BULK_PAYLOAD_MAX),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import secrets
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch
+from checkpointd.block.out_of_sync import OutOfSync, RegionRange
+from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch, extents
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.rate_limit import ResyncRateLimit
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.primary.memory.capture import Frame
-from checkpointd.wire.frames import UNCHANGED_ENTRY, Kind
+from checkpointd.util.errors import HypervisorError
+from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY, Kind
 from checkpointd.wire.resync_state import ResumePoint, Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Sequence
+    from struct import Struct
 
     from checkpointd.daemon.status import ScrubStatus
     from checkpointd.hypervisor.base import Disks
@@ -49,6 +53,9 @@ class DiskCapture:
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
         self._write_log = disks.write_log
+        self._disks = disks
+        self._unsent = OutOfSync(self._write_log.sizes)  # announced to the secondary, and in no part yet
+        self._announcement: list[RegionRange] = []  # of a resync that starts with the next part
         self._rate = ResyncRateLimit(resync_rate)
         self._session = b""  # the secondary's identifier for this session; b"": none
         self._consistent = False  # the secondary's volumes were consistent when the session began
@@ -70,8 +77,8 @@ class DiskCapture:
 
     @property
     def to_copy(self) -> int:
-        """Bytes that the resync has left."""
-        return self._resync.left
+        """Bytes that the resync has left. Not 0 until every announced region is in a part."""
+        return self._resync.left or self._unsent.nbytes
 
     def start_session(self, peer: SyncedDisks | None) -> None:
         """Start a session with a secondary whose disks are in the state `peer`; None: it has no usable disks."""
@@ -79,6 +86,7 @@ class DiskCapture:
         self._session = bytes.fromhex(peer.session) if peer else b""
         self._consistent = bool(peer and peer.epoch)
         self._since = 0
+        self._unsent = OutOfSync(self._write_log.sizes)
         self._durable = None
         self._scrub.cancel()
         self._tracking.begin(self._session.hex(), peer.baselines if peer else {})
@@ -107,7 +115,7 @@ class DiskCapture:
         """
         self._write_log.start()
         self._scrub.cancel()
-        self._resync.start(self._since)
+        self._announcement = self._resync.start(self._since) or [RegionRange(0, 0, 0)]  # also if nothing differs
         self._changed = True  # remember the epoch after the resync even if nothing differs
         self._rate.start(self.to_copy, time.monotonic_ns())
 
@@ -121,18 +129,22 @@ class DiskCapture:
         For an epoch's final part, pass its `epoch` and the write log epoch that its checkpoint has `closed`. Raises
         WriteLogOverflowError, or NativeError if the NBD server has stalled; the next call then takes all writes.
         """
-        complete = self._resync.first_left  # read first, so that the epoch has all records of the earlier regions
+        idle = not self._resync.left  # read first, so that the epoch has all records of a completed copy
         if closed is None:
             closed = self._write_log.close_epoch()
         self._resync.advance()
         pieces, mark = self._write_log.take(closed)
         self._since = closed
         frames = [Frame(Kind.WRITES, piece, key.digest(piece)) for piece in pieces]
-        frames += [Frame(Kind.UNCHANGED, piece, key.digest(piece)) for piece in self._unchanged_payloads()]
+        frames += _entry_frames(Kind.RESYNC, RESYNC_ENTRY, self._announcement, key)
+        frames += _entry_frames(Kind.UNCHANGED, UNCHANGED_ENTRY, self._resync.unchanged, key)
+        self._account(pieces)
+        if idle and self._unsent.nbytes:
+            self._repeat_copy()
         if frames and self._point:
             point = memoryview(self._point.pack())
             frames.append(Frame(Kind.PROGRESS, point, key.digest(point)))
-            self._point = self._point.advanced(complete, closed)
+            self._point = self._point.advanced(self._unsent.first, closed)
         # Without new writes, the mark covers records of an earlier part, which may still be in flight.
         self._parts[arena] = (frames, mark if pieces else 0)
         self._changed |= bool(pieces)
@@ -148,12 +160,23 @@ class DiskCapture:
             self._changed = False
         return sum(frame.payload.nbytes for frame in frames)
 
-    def _unchanged_payloads(self) -> list[memoryview]:
-        """Return the UNCHANGED payloads for the regions that the resync has found identical since the last call."""
-        entries = memoryview(b"".join(UNCHANGED_ENTRY.pack(*region) for region in self._resync.unchanged))
+    def _account(self, pieces: Sequence[memoryview]) -> None:
+        """Update `_unsent` for a part with these writes, as the secondary does when it receives the part."""
+        self._unsent.add(self._announcement)
+        self._announcement = []
+        for disk, region, _ in self._resync.unchanged:
+            self._unsent.discard(disk, region)
         self._resync.unchanged.clear()
-        size = FRAME_BYTES // UNCHANGED_ENTRY.size * UNCHANGED_ENTRY.size
-        return [entries[at : at + size] for at in range(0, len(entries), size)]
+        for piece in pieces if self._unsent.nbytes else ():
+            for extent in extents(piece):
+                self._unsent.written(*extent)
+
+    def _repeat_copy(self) -> None:
+        """Request the regions that a cancelled copy has left out."""
+        with suppress(HypervisorError):  # the guest has ended, or the next part repeats the request
+            for disk in range(self._write_log.disks):
+                if regions := self._unsent.regions(disk):
+                    self._disks.copy(disk, regions)
 
     def frames(self, arena: int) -> list[Frame]:
         """Return the frames of the part in `arena`, in write order."""
@@ -194,6 +217,14 @@ class DiskCapture:
     def scrubbed(self) -> ScrubStatus:
         """See Scrub.status()."""
         return self._scrub.status()
+
+
+def _entry_frames(kind: Kind, layout: Struct, entries: Iterable[Sequence[object]], key: DigestKey) -> list[Frame]:
+    """Return the frames for a list of entries; none if it is empty."""
+    packed = memoryview(b"".join(layout.pack(*entry) for entry in entries))
+    size = FRAME_BYTES // layout.size * layout.size
+    pieces = (packed[at : at + size] for at in range(0, len(packed), size))
+    return [Frame(kind, piece, key.digest(piece)) for piece in pieces]
 
 
 def _descends(peer: SyncedDisks, stored: SyncedEpoch, disks: int) -> bool:

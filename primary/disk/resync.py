@@ -19,6 +19,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.block.out_of_sync import RegionRange, ranges_of
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.util.errors import HypervisorError
 
@@ -63,19 +64,6 @@ class DiskResync:
         """Bytes that are still to be compared or copied."""
         return self._write_log.copy_left + REGION_BYTES * self._unsettled
 
-    @property
-    def first_left(self) -> int:
-        """The first region, counted across all disks, that is still to be compared or copied; else the region count."""
-        first = 0
-        for regions in self._regions:
-            found = [
-                at for state in (_UNKNOWN, _COMPARING, _DIFFERS) if self._unsettled and (at := regions.find(state)) >= 0
-            ]
-            first += min(found, default=len(regions))
-            if found:
-                break
-        return min(first, self._write_log.copy_from)
-
     def reset(self, resumed: Sequence[Span] = (), session: bytes = b"") -> None:
         """Cancel the resync for a new session. `resumed`: see ResumePoint.spans. `session`: the identifier that
         replaces the digest in `unchanged` for regions that both change logs show as clean; b"": do not list those
@@ -86,15 +74,18 @@ class DiskResync:
         self._regions, self._unsettled = [bytearray(len(regions)) for regions in self._regions], 0
         self.unchanged.clear()
 
-    def start(self, since: int) -> None:
+    def start(self, since: int) -> list[RegionRange]:
         """Resync what was written after the write log's epoch `since`, and the rest of the previous resync. With 0,
         continue at the session's resume point, if any. Call WriteLog.start() first. Raises HypervisorError.
+
+        Returns the regions to compare or copy, apart from those of a copy that continues.
         """
         self._disks.watch()
         self._comparer.cancel()
         for disk, region, _ in self.unchanged:
             self._regions[disk][region] = _UNKNOWN
         self.unchanged.clear()
+        ranges = []
         for disk, regions in enumerate(self._regions):
             written, known = self._written(disk, since)
             if len(written) == known:  # all regions: the write log has no information
@@ -103,12 +94,15 @@ class DiskResync:
             logged = self._logged(disk, known) if known < len(regions) else None
             regions[known:] = bytes([_UNKNOWN if logged is None else _SETTLED]) * (len(regions) - known)
             written += logged or []
+            needed = bytearray(regions)
             for region in written:
-                regions[region] = _SETTLED
+                regions[region], needed[region] = _SETTLED, _DIFFERS
+            ranges += ranges_of(disk, needed)
             if written:
                 self._disks.copy(disk, written)
         self._unsettled = sum(len(regions) - regions.count(_SETTLED) for regions in self._regions)
         self.advance()
+        return ranges
 
     def _logged(self, disk: int, first: int) -> list[int] | None:
         """Return the regions from `first` on that the change logs show as dirty, and add the others to `unchanged`.

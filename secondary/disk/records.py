@@ -1,11 +1,13 @@
-"""Decodes the payloads of WRITES and UNCHANGED frames (docs/reference/wire-protocol.md, section 7). Pure."""
+"""Decodes the payloads of WRITES, RESYNC and UNCHANGED frames (docs/reference/wire-protocol.md, section 7). Pure."""
 
 from __future__ import annotations
 
 import struct
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
-from checkpointd.wire.frames import UNCHANGED_ENTRY
+from checkpointd.block.out_of_sync import RegionRange
+from checkpointd.block.tracking.baseline import region_count
+from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -34,6 +36,21 @@ class UnchangedRegion(NamedTuple):
 def split_unchanged(payload: BytesLike) -> list[UnchangedRegion]:
     """Return the entries of an UNCHANGED payload."""
     return [UnchangedRegion(*entry) for entry in UNCHANGED_ENTRY.iter_unpack(payload)]
+
+
+def split_resync(payload: BytesLike) -> list[RegionRange]:
+    """Return the entries of a RESYNC payload."""
+    return [RegionRange(*entry) for entry in RESYNC_ENTRY.iter_unpack(payload)]
+
+
+def resync_fault(payload: BytesLike, disks: Mapping[str, int]) -> str | None:
+    """Like fault(), for a RESYNC payload."""
+    sizes, last = [*disks.values()], (0, 0)
+    for disk, first, end in split_resync(payload):
+        if disk >= len(sizes) or not first <= end <= region_count(sizes[disk]) or (disk, first) < last:
+            return f"names regions {first} to {end} of disk {disk}, which do not exist or are out of order"
+        last = disk, end
+    return None
 
 
 def split(payload: BytesLike) -> Iterator[WriteRecord]:

@@ -2,49 +2,76 @@
 
 from __future__ import annotations
 
-from array import array
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
+from checkpointd.block.out_of_sync import OutOfSync, RegionRange, ranges_of
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.native.write_log import REGION_BYTES
-from checkpointd.secondary.disk.records import SECTOR
 from checkpointd.secondary.disk.store import DiskError
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
-# Incomplete regions whose sectors are tracked individually, at up to 500 bytes each. A resync has far fewer in
-# progress, but the guest's writes can touch every region. For the others, only the number of received sectors is kept.
-PARTIAL_MAX: Final = 1024
+    from checkpointd.block.tracking.baseline import Baseline
+    from checkpointd.wire.resync_state import ResumePoint
 
 
 class ResyncTracker:
     """The regions of one guest's disks in one session.
 
-    A resync is complete once each sector was received or its region is *unchanged*: the primary has the same content,
-    and sends its digest instead. This detects a primary that omits a region, or wrongly reports one as unchanged.
-
-    Memory: 19 bytes per region, and PARTIAL_MAX entries, whatever the guest writes.
+    A region is missing if this host does not know its content, or if the primary has listed it in RESYNC. It stays
+    missing until each sector was received or it is *unchanged*: the primary has the same content, and sends its digest
+    instead. This detects a primary that omits a region, ends a resync early, or wrongly reports a region as unchanged.
     """
 
-    def __init__(self, disks: Mapping[str, int], known: int = 0) -> None:
-        """`disks`: the size of each, in bytes. `known`: see ResumePoint.known; these regions count as received."""
-        self.missing_bytes = sum(disks.values())  # not received yet
+    def __init__(self, disks: Mapping[str, int], known: int | None = 0) -> None:
+        """`disks`: the size of each, in bytes. `known`: see ResumePoint.known; None: the volumes are consistent."""
         self._names = [*disks]
         self._sizes = [*disks.values()]
         self._reported = [bytearray(IN_MEMORY * self._count(disk)) for disk in range(len(disks))]
-        self._complete = [bytearray(self._count(disk)) for disk in range(len(disks))]  # 1: fully received
-        # A bit per sector of each partly received region. The least recently written region is first.
-        self._partial: dict[tuple[int, int], int] = {}
-        # Sectors received of each region. Exact unless the region has dropped out of `_partial`: then a repeated sector
-        # counts twice, so the check may miss a gap, but it never rejects a complete resync.
-        self._received = [array("H", bytes(2 * self._count(disk))) for disk in range(len(disks))]
-        for disk, size in enumerate(self._sizes):
-            count = min(known, self._count(disk))
-            self._complete[disk][:count] = b"\1" * count
-            self.missing_bytes -= min(size, count * REGION_BYTES)
-            known -= count
+        self._known = known
+        self._announced = False  # a RESYNC has arrived. Until then, the guest may have written to any region
+        self._point: ResumePoint | None = None  # the last one that was checked
+        self._missing = OutOfSync(self._sizes)
+        self._missing.add(self._from(0))
+
+    @property
+    def missing_bytes(self) -> int:
+        """The size of the missing regions. The volumes may be called consistent or final only if this is 0."""
+        return self._missing.nbytes
+
+    def announced(self, ranges: Sequence[RegionRange], baselines: Mapping[int, Baseline]) -> None:
+        """Record the regions of a RESYNC. `baselines`: this host's own, by disk number."""
+        if not self._announced:
+            missing = OutOfSync(self._sizes)
+            missing.add(self._dirty(baselines) if self._known is None else self._from(self._known))
+            self._announced, self._missing = True, missing
+        self._missing.add(ranges)
+
+    def _dirty(self, baselines: Mapping[int, Baseline]) -> Iterable[RegionRange]:
+        """Yield the regions of consistent volumes that are not at a sync point."""
+        for disk in range(len(self._sizes)):
+            yield from ranges_of(disk, baselines[disk].dirty if disk in baselines else b"\1" * self._count(disk))
+
+    def _from(self, first: int) -> Iterable[RegionRange]:
+        """Yield the regions from `first` on, which is counted across all disks."""
+        for disk in range(len(self._sizes)):
+            skipped = min(first, self._count(disk))
+            yield RegionRange(disk, skipped, self._count(disk))
+            first -= skipped
+
+    def check(self, point: ResumePoint) -> None:
+        """Raise DiskError if a part's resume point has advanced past a missing region, which a later session would
+        then skip. Call this before the rest of the part is recorded.
+        """
+        newest = point.spans[0]
+        if self._point and newest != self._point.spans[0] and newest.end > self._missing.first:
+            raise DiskError(
+                f"The primary counts MiB {self._missing.first} of the disks as resynced, but the secondary has not "
+                "received it. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
+            )
+        self._point = point
 
     def _count(self, disk: int) -> int:
         return -(-self._sizes[disk] // REGION_BYTES)
@@ -60,15 +87,10 @@ class ResyncTracker:
         """Record the digest of a region that is reported to the primary."""
         self._reported[disk][region * DIGEST_SIZE : (region + 1) * DIGEST_SIZE] = digest
 
-    def written(self, disk: int, offset: int, length: int) -> None:
-        """Record a received write."""
-        end = offset + length
-        while offset < end:
-            region, within = divmod(offset, REGION_BYTES)
-            length = min(end - offset, REGION_BYTES - within)
-            if not self._complete[disk][region]:
-                self._cover(disk, region, ((1 << length // SECTOR) - 1) << within // SECTOR)
-            offset += length
+    def written(self, spans: Iterable[tuple[str, int, int]]) -> None:
+        """Record the WriteSet.spans() of admitted writes."""
+        for disk, start, end in spans:
+            self._missing.written(self._names.index(disk), start, end - start)
 
     def unchanged(self, disk: int, region: int, digest: bytes, *, clean: bool = False) -> None:
         """Record that the primary omits a region whose content has this digest. Raises DiskError unless the same digest
@@ -81,18 +103,4 @@ class ResyncTracker:
                 f"The primary omitted MiB {region} of disk {disk}, but the secondary's copy differs. If this recurs, "
                 "report it as a bug, with the output of `checkpointd diagnose`."
             )
-        self.written(disk, *span[1:])
-
-    def _cover(self, disk: int, region: int, sectors: int) -> None:
-        """Count these sectors of a region as received."""
-        missing = min(REGION_BYTES, self._sizes[disk] - region * REGION_BYTES) // SECTOR - self._received[disk][region]
-        before = self._partial.pop((disk, region), 0)
-        new = min(missing, (sectors & ~before).bit_count())
-        self._received[disk][region] += new
-        self.missing_bytes -= new * SECTOR
-        if new == missing:
-            self._complete[disk][region] = 1
-            return
-        self._partial[disk, region] = before | sectors
-        if len(self._partial) > PARTIAL_MAX:
-            del self._partial[next(iter(self._partial))]
+        self._missing.discard(disk, region)

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
     from checkpointd.block.io_stall import Stall
     from checkpointd.block.open_volume import OpenVolume
+    from checkpointd.block.out_of_sync import RegionRange
     from checkpointd.block.overlay import DiskOverlay
     from checkpointd.secondary.disk.files import DirectFile
     from checkpointd.secondary.disk.records import UnchangedRegion
@@ -102,12 +103,10 @@ class GuestDisks:
         self._accepting = True  # False after a failed begin() or a close(): no epoch may be admitted
         self._term = self._first = self._epoch = 0  # the session's term and first epoch, and the epoch in progress
         self._closed = self._seen = 0  # the highest write log epoch among the committed writes, and among all
-        self._resync_bytes = 0  # written to the volumes by this session's resync
         self._regions = ResyncTracker({})  # the session's
         # The session's last resume point, and the last one that holds without the uncommitted writes.
         self._point: ResumePoint | None = None
         self._committed_point: ResumePoint | None = None
-        self._needs_all_regions = False  # the volumes were inconsistent, so the resync must cover every region
         self._error: DiskError | None = None  # what has ended the session; the next one is refused with it
         self._replica: int | None = None  # the committed epoch of the guest's memory that the volumes belong to
         self._merged = False  # they also have writes of the secondary VM, until the next commit
@@ -324,10 +323,8 @@ class GuestDisks:
 
     @property
     def _resync_progress(self) -> int:
-        """The bytes that the session's resync has received or found unchanged."""
-        return (
-            sum(self._disks.values()) - self._regions.missing_bytes if self._needs_all_regions else self._resync_bytes
-        )
+        """The bytes of the disks that are known to be in sync."""
+        return sum(self._disks.values()) - self._regions.missing_bytes
 
     # ------------------------------------------------------------ a session
 
@@ -386,18 +383,16 @@ class GuestDisks:
         else:
             approve(False)
         self._term, self._first, self._epoch = term, first_epoch, 0
-        self._closed = self._seen = self._resync_bytes = 0
+        self._closed = self._seen = 0
         self._handed_over_epoch = self._final_pending = None
         self.unreadable.clear()
         self._name, self._point, self._committed_point = info.name, None, None
         resume = self._store.resume if self._store else None
-        self._regions = ResyncTracker(info.disks, resume.known if resume else 0)
-        self._needs_all_regions = False
+        self._regions = ResyncTracker(info.disks, None if self.synced else resume.known if resume else 0)
         if self._store is not None:
             self._stored = None
             self._store.discard_admitted()
             self._resize_reservation(self._store)
-            self._needs_all_regions = self._store.state is not DiskState.CONSISTENT and self._regions.missing_bytes > 0
             self._baselines.begin(self._store, info.disks, paths, EpochId(term, first_epoch))
         self._accepting = True
 
@@ -411,16 +406,18 @@ class GuestDisks:
         frames: Sequence[BytesLike],
         unchanged: Sequence[UnchangedRegion] = (),
         point: ResumePoint | None = None,
+        resync: Sequence[RegionRange] = (),
         *,
         final: bool,
         no_replica: bool,
     ) -> None:
         """Accept the writes of a part before it is acknowledged, so that its commit cannot fail. `unchanged`: the
         regions that the primary omits. `point`: the part's resume point; None: the previous one still holds.
-        `no_replica`: there is no memory replica whose epoch the volumes must keep.
+        `resync`: the regions of a resync that starts with this part. `no_replica`: there is no memory replica whose
+        epoch the volumes must keep.
 
         Raises JournalFullError: retry after a sync(). TooLargeError: retry once the memory replica is invalidated.
-        DiskError: the volumes have failed, or the received data is invalid.
+        DiskError: the volumes have failed, the received data is invalid, or a final part leaves a resync incomplete.
         """
         if not self._accepting:
             raise DiskFailedError(
@@ -435,6 +432,10 @@ class GuestDisks:
             raise DiskFailedError(str(failure))
         self._point, self._committed_point = point or self._point, self._committed_point or point
         try:
+            if point:
+                self._regions.check(point)
+            if resync:
+                self._regions.announced(resync, self._baselines.current(store))
             for region in unchanged:
                 self._regions.unchanged(*region, clean=self._baselines.is_clean(*region))
             if store.state is not DiskState.CONSISTENT:
@@ -446,7 +447,7 @@ class GuestDisks:
                     "The resync is written directly to the volumes, so that it can be resumed. No action is needed."
                 )
             self._reserve(store, sum(map(len, frames)), final=final)
-            store.admit(self._writes(frames))
+            self._account(store.admit, self._writes(frames), final=final)
         except TooLargeError:
             if not no_replica:
                 raise
@@ -479,30 +480,30 @@ class GuestDisks:
             if store.state is not DiskState.INCONSISTENT:
                 store.begin_resync(self._committed_point)
             self._baselines.will_write(writes.spans())
-            store.queue_resync(writes, self._point)
+            self._account(lambda new: store.queue_resync(new, self._point), writes, final=final)
             if not reserved:
                 store.sync()  # now, because these writes may not wait in memory
-            self._resync_bytes += sum(end - start for _, start, end in writes.spans())
-            if final and not self._resync_complete:
-                size = sum(self._disks.values())
-                raise DiskError(
-                    f"The resync of the guest's disks ended after {self._resync_progress} of {size} bytes. If this "
-                    "recurs, report it as a bug, with the output of `checkpointd diagnose`."
-                )
             if final:
                 store.finish_resync(EpochId(self._term, self._epoch))
                 self._baselines.resynced()
-                self._needs_all_regions = False
         except DiskError as error:
             self._error = error
             raise
         finally:
             self._resize_reservation(store)
 
-    @property
-    def _resync_complete(self) -> bool:
-        """Whether the session's resync has covered every region that it must."""
-        return not (self._needs_all_regions and self._regions.missing_bytes)
+    def _account(self, accept: Callable[[WriteSet], None], writes: WriteSet, *, final: bool) -> None:
+        """Pass the writes of a part to the store with `accept`, and count them as received unless that raises. Raises
+        DiskError if a final part leaves a region missing.
+        """
+        spans = [*writes.spans()] if self._regions.missing_bytes else []
+        accept(writes)
+        self._regions.written(spans)
+        if final and self._regions.missing_bytes:
+            raise DiskError(
+                f"The resync of the guest's disks ended after {self._resync_progress} of {sum(self._disks.values())} "
+                "bytes. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
+            )
 
     def _writes(self, frames: Sequence[BytesLike]) -> WriteSet:
         """Return a copy of the writes of a part's verified frames, so that these can be freed. Raises DiskError if one
@@ -519,9 +520,6 @@ class GuestDisks:
                         "corrupt. Report this as a bug, with the output of `checkpointd diagnose`."
                     )
                 self._seen = max(self._seen, epochs[1])
-        if self._needs_all_regions:
-            for disk, start, end in writes.spans():
-                self._regions.written(numbers[disk], start, end - start)
         return writes
 
     # ------------------------------------------------------------ memory
@@ -641,7 +639,7 @@ class GuestDisks:
         """Sync and close the volumes, because the replica will not be promoted. Raises StateError.
 
         `ended`: the guest has shut down, and all of its writes after the last epoch were received. They are then
-        committed too. After an error the volumes stay open, and the next call retries.
+        committed too, unless a resync is incomplete. After an error the volumes stay open, and the next call retries.
 
         Returns whether the volumes have the guest's final state. One that was saved or migrated may still be writing.
         """
@@ -653,7 +651,16 @@ class GuestDisks:
             with suppress(DiskError):  # the next session detects the replacement by its fingerprint
                 store.invalidate(problem)
         last = EpochId(self._term, max(self._epoch, store.committed.number))
-        copied = store.state is DiskState.INCONSISTENT and self._resync_complete
+        if ended and self._regions.missing_bytes:
+            log.error(
+                "%s (%s): the guest has ended with %d bytes of its disks out of sync. The disks on this host lack its "
+                "last writes. Start the guest on its primary's host, and protect it again.",
+                self._name,
+                self._uuid,
+                self._regions.missing_bytes,
+            )
+            ended = None
+        copied = store.state is DiskState.INCONSISTENT
         if ended and (store.state is DiskState.CONSISTENT or copied):
             self._final_pending = ended
         try:

@@ -21,6 +21,7 @@ from checkpointd.wire.resync_state import ResumePoint
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.block.out_of_sync import RegionRange
     from checkpointd.secondary.receive.budget import Reservation
     from checkpointd.util.domain_info import DomainInfo
     from checkpointd.wire.frames import BytesLike
@@ -115,6 +116,11 @@ WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
 UNCHANGED: Section[list[records.UnchangedRegion]] = Section(  # disk regions that a resync skips
     Kind.UNCHANGED, lambda frames: [entry for frame in frames for entry in records.split_unchanged(frame)]
 )
+RESYNC: Section[list[RegionRange]] = Section(  # disk regions that are out of sync before this part
+    Kind.RESYNC,
+    lambda frames: [entry for frame in frames for entry in records.split_resync(frame)],
+    lambda payload, info: records.resync_fault(payload, info.disks),
+)
 PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk resync before this part
     Kind.PROGRESS,
     lambda frames: ResumePoint.unpack(bytes(frames[-1])) if frames else None,
@@ -123,7 +129,7 @@ PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk res
 
 SECTIONS: dict[Kind, Section[Any]] = {
     section.kind: section
-    for section in (PAGES, COMPRESSED, ZERO, UNPOPULATED, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, PROGRESS)
+    for section in (PAGES, COMPRESSED, ZERO, UNPOPULATED, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, RESYNC, PROGRESS)
 }
 
 

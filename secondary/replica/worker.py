@@ -31,7 +31,7 @@ from checkpointd.secondary.machine.events import (
     StartFailed,
 )
 from checkpointd.secondary.machine.problems import sentence, vm_lost_in_promotion
-from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, UNCHANGED, WRITES
+from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES
 from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
@@ -204,6 +204,7 @@ class ReplicaWorker:
             part[WRITES],
             part[UNCHANGED],
             part[PROGRESS],
+            part[RESYNC],
             final=part.final,
             no_replica=replica.epoch is None,
         )

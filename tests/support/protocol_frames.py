@@ -16,7 +16,17 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire import versions
-from checkpointd.wire.frames import AUDIT_ENTRY, UNCHANGED_ENTRY, Header, Kind, PartEnd, Vouch, pack_message, seal
+from checkpointd.wire.frames import (
+    AUDIT_ENTRY,
+    RESYNC_ENTRY,
+    UNCHANGED_ENTRY,
+    Header,
+    Kind,
+    PartEnd,
+    Vouch,
+    pack_message,
+    seal,
+)
 from checkpointd.wire.resync_state import ResumePoint, Span
 
 RECORDINGS = Path(__file__).parent / "data" / "protocol"
@@ -92,6 +102,7 @@ BULK: dict[Kind, bytes] = {
     Kind.WRITES: struct.pack("<IIQQQ", 0, 1, 512, 512, 3),
     Kind.DEVICES: b"\1",
     Kind.UNCHANGED: UNCHANGED_ENTRY.pack(0, 2, bytes(range(16))),
+    Kind.RESYNC: RESYNC_ENTRY.pack(0, 1, 3),
     Kind.PROGRESS: _POINT.pack(),
 }
 

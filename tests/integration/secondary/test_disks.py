@@ -125,7 +125,7 @@ def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab)
 def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
     lab.restart_secondary(disk_journal=MIB, peer_timeout=LONG_PEER_TIMEOUT_NS)
     protected(lab).close()
-    engine = lab.engine(session=8, info=GUEST)
+    engine = lab.engine(session=8, info=GUEST, first_epoch=3)
     assert engine.wait(m.HelloAck).disks.epoch > 0
     for part in range(3):
         data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1000, 5) for half in (0, 1))

@@ -172,7 +172,7 @@ def test_disk_grown_between_sessions_keeps_its_epoch(lab: SecondaryLab, volume: 
     engine.close()
     if secondary_first:
         os.truncate(volume, 3 * SIZE)
-    grown = lab.engine(session=8, info=replace(GUEST, disks={"xvda": 2 * SIZE}))
+    grown = lab.engine(session=8, info=replace(GUEST, disks={"xvda": 2 * SIZE}), first_epoch=3)
     assert grown.wait(m.HelloAck).disks.epoch == 2
     grown.send(grown.frames(3, {1: 3}, writes=written(0, 2 * SIZE - 512, Y, 3)))
     await_echo(grown, lambda echo: echo.synced_epoch == 3)

@@ -7,9 +7,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
+from checkpointd.block.out_of_sync import RegionRange
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
+
+IN_SYNC = (RegionRange(0, 0, 0),)  # the RESYNC of a session in which no region differs
 
 
 def written(disk: int, offset: int, data: bytes, epoch: int = 1) -> bytes:

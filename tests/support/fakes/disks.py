@@ -111,8 +111,6 @@ class FakeDisks:
         os.close(self._wanted)
 
     def _publish(self) -> None:
-        if self.regions:
-            self.write_log.set_copy_position(*self.regions[0])
         self._writer.state.copy_left = len(self.regions) * REGION_BYTES
 
 

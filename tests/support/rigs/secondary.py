@@ -34,7 +34,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
-from checkpointd.wire.frames import Header, Kind, PartEnd, seal
+from checkpointd.wire.frames import RESYNC_ENTRY, Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
@@ -258,6 +258,7 @@ class ScriptedEngine:
         self.fatal: list[BaseException] = []
         self.session, self.term = session, term
         self.tail = tail
+        self._has_disks = bool(info.disks)
         self.control = ControlLink(
             context,
             endpoint,
@@ -297,6 +298,7 @@ class ScriptedEngine:
         content = [(Kind.PAGES, record(RecordType.PAGE_DATA, body))] if pages else []
         content += [(Kind.CONTEXT, self.tail)] if final else []
         content += [(Kind.AUDIT, audit)] if audit else []
+        content += [(Kind.RESYNC, RESYNC_ENTRY.pack(0, 0, 0))] if self._has_disks else []  # no region differs
         content += [(Kind.WRITES, writes)] if writes else []
         nbytes = sum(len(payload) for _, payload in content)
         content.append((Kind.PART_END, PartEnd(len(content), final, nbytes).pack()))

@@ -92,6 +92,7 @@ def test_kind_values_match_specification() -> None:
         "DEVICES": 0x8A,
         "UNCHANGED": 0x8B,
         "PROGRESS": 0x8C,
+        "RESYNC": 0x8E,
         "DIGESTS": 0xC1,
         "BULK_ACK": 0xC2,
         "COLO_REQUEST": 0x0A,

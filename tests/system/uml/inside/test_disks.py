@@ -213,11 +213,8 @@ def test_copy_pauses_at_the_requested_position(guest: Guest) -> None:
         until(lambda: guest.epoch() >= 0 and recorder.copy_left <= SIZE // 2, "half of the disk is copied")
         time.sleep(10 * module.COPY_POLL_INTERVAL)
         assert recorder.copy_left >= SIZE // 2 - recorder.ring_bytes // module.RING_SHARE, "one piece too many at most"
-        done = recorder.copy_from * REGION_BYTES
-        assert 0 < done <= SIZE - recorder.copy_left, "the resume point is behind the copy"
         recorder.pause_copy_at(0)
         until(lambda: guest.epoch() >= 0 and not recorder.copy_left, "all is copied")
-        assert recorder.copy_from == REGIONS
     guest.require_equal()
 
 

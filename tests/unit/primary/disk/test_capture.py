@@ -11,9 +11,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
+from checkpointd.block.out_of_sync import OutOfSync
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
-from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, WriteLogOverflowError
+from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLogOverflowError
 from checkpointd.primary.disk import capture
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.resync import DiskResync
@@ -135,7 +136,7 @@ def test_identical_regions_are_listed_not_sent(guest: FakeDisks) -> None:
         comparison.read_some()
     assert guest.regions == [(0, 1)]
     disk_capture.take(0, KEY)
-    frame, _ = disk_capture.frames(0)
+    _, frame, _ = disk_capture.frames(0)
     assert frame.kind is Kind.UNCHANGED
     regions = [(0, 0, KEY.digest(peer[0][:REGION_BYTES])), (1, 0, KEY.digest(peer[1]))]
     assert [*UNCHANGED_ENTRY.iter_unpack(frame.payload)] == regions
@@ -438,7 +439,7 @@ def interrupted_copy(model: Model) -> None:
 _begin = DiskResync.start
 PLANTED = {
     "a resume point counts regions that are only requested": Planted(
-        WriteLog, "copy_from", property(lambda _: 3), interrupted_copy
+        OutOfSync, "first", property(lambda _: 3), interrupted_copy
     ),
     "an interrupted resync counts as complete": Planted(
         DiskResync, "start", lambda self, _: _begin(self, self._write_log.close_epoch()), earlier_writes

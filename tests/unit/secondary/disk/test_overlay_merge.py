@@ -12,7 +12,9 @@ import pytest
 
 from checkpointd.block.tracking.baseline import REGION_BYTES, difference
 from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError
+from checkpointd.secondary.disk.records import UnchangedRegion
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
@@ -20,7 +22,7 @@ from checkpointd.util import atomic, failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from checkpointd.util.failpoints import InjectedFault
-from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -169,18 +171,21 @@ def test_interrupted_merge_leaves_merged_regions_dirty(host: Host, point: str, t
 
 
 def test_merged_regions_stay_dirty_until_an_epoch_changes_the_volumes(host: Host) -> None:
+    def equal() -> list[UnchangedRegion]:  # the primary VM has written the same data
+        return [UnchangedRegion(0, n, host.disks.digests(DigestKey(bytes(32)), 0, n, 1)[1]) for n in range(REGIONS)]
+
     plain = host.plain()
     host.disks.merge(host.overlay)
     host.disks.end()  # the claim has lost
     host.disks.begin(INFO, 2, 10)
-    host.disks.admit(10, [], final=True, no_replica=True)  # the primary VM has written the same data
+    host.disks.admit(10, [], equal(), final=True, no_replica=True)
     host.disks.commit(10)
     second = host.new_overlay()
     second.write("xvda", 0, 512, OF_VM)
     host.disks.merge(second)
     host.disks.begin(INFO, 3, 20)
     assert difference(plain, host.reported(), REGIONS) == bytes([1, 0, 1, 0])
-    host.disks.admit(20, [zeroed(0, 0, 512)], final=True, no_replica=True)
+    host.disks.admit(20, [zeroed(0, 0, 512)], equal(), final=True, no_replica=True)
     host.disks.commit(20)
     assert host.plain().points != plain.points
 
@@ -230,7 +235,7 @@ def test_merge_of_empty_overlay_leaves_plain_epoch(host: Host) -> None:
 def test_merge_into_reopened_volumes_is_refused(host: Host) -> None:
     host.disks.close()
     host.disks.begin(INFO, 1, 10)
-    host.disks.admit(10, [], final=True, no_replica=False)
+    host.disks.admit(10, [], resync=IN_SYNC, final=True, no_replica=False)
     host.disks.commit(10)
     with pytest.raises(DiskError, match="were closed"):
         host.disks.merge(host.overlay)

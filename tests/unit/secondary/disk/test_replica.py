@@ -19,7 +19,7 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
-from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -152,7 +152,7 @@ def test_resync_larger_than_journal_requires_invalidated_replica(host: Host) -> 
     with pytest.raises(TooLargeError):
         host.disks.admit(2, [rest], final=True, no_replica=False)
     assert host.disks.synced is not None, "the volumes stay consistent"
-    host.disks.admit(2, [rest], final=True, no_replica=True)
+    host.disks.admit(2, [rest], resync=IN_SYNC, final=True, no_replica=True)
     assert (host.disks.synced_epoch, host.xvda()) == (2, b"x" * 512)
 
 

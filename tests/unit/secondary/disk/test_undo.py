@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import tracemalloc
 from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
@@ -15,16 +14,15 @@ from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.cli.status import replica_disk_notes
 from checkpointd.daemon.status import ReplicaDiskStatus, ReplicaStatus
 from checkpointd.native.write_log import REGION_BYTES
-from checkpointd.secondary.disk import DirectFile, JournalFullError, files, regions, replica, undo
+from checkpointd.secondary.disk import DirectFile, JournalFullError, files, replica, undo
 from checkpointd.secondary.disk.recovery import Recovered, recover
-from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import ResumePoint, Span
-from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -64,7 +62,9 @@ class Secondary:
         self.disks.begin(INFO, 1, self.epoch, untouched=not former_primary, booted=former_primary)
 
     def send(self, offset: int, data: bytes, point: ResumePoint | None = None, *, final: bool = False) -> None:
-        self.disks.admit(self.epoch, [written(0, offset, data, self.epoch)], (), point, final=final, no_replica=True)
+        self.disks.admit(
+            self.epoch, [written(0, offset, data, self.epoch)], (), point, IN_SYNC, final=final, no_replica=True
+        )
         if final:
             self.disks.commit(self.epoch)
         assert self.disks.sync(), self.disks.sync_problem
@@ -128,7 +128,7 @@ def test_recover_with_an_acknowledged_epoch_unsynced_before_the_resync_restores_
     secondary: Secondary,
 ) -> None:
     secondary.protect()
-    secondary.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=True, no_replica=False)
+    secondary.disks.admit(2, [written(0, 0, b"x" * 512, 2)], resync=IN_SYNC, final=True, no_replica=False)
     secondary.disks.commit(2)
     secondary.epoch = 3
     secondary.send(0, noise(1))
@@ -313,23 +313,3 @@ def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: 
     secondary.disks.begin(info, 1, 3)
     assert secondary.disks.synced_disks is not None
     assert secondary.disks.synced_disks.baselines == {0: (points, b"\0\1\0\1")}
-
-
-# ---------------------------------------------------------------- memory
-
-
-def test_regions_with_writes_scattered_by_the_guest_take_bounded_memory_and_complete() -> None:
-    count = 10 * regions.PARTIAL_MAX
-    copy = ResyncTracker({"xvda": count * REGION_BYTES})
-    tracemalloc.start()
-    try:
-        for region in range(count):
-            copy.written(0, (region + 1) * REGION_BYTES - 512, 512)
-        taken, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert taken < 600 * regions.PARTIAL_MAX
-    assert copy.missing_bytes == count * (REGION_BYTES - 512)
-    for region in range(count):
-        copy.written(0, region * REGION_BYTES, REGION_BYTES - 512)
-    assert copy.missing_bytes == 0
