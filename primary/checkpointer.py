@@ -13,7 +13,15 @@ from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, DirtyLogLostError, HypervisorError, NativeError, StateError
+from checkpointd.util.errors import (
+    CheckpointdError,
+    DirtyLogLostError,
+    HypervisorError,
+    NativeError,
+    OwnershipError,
+    SplitBrainError,
+    StateError,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,6 +33,7 @@ if TYPE_CHECKING:
     from checkpointd.primary.memory.capture import Frame, MemoryCapture
     from checkpointd.primary.send import ReplicaDigests
     from checkpointd.primary.stats import PrimaryStats
+    from checkpointd.util.problem import Problem
     from checkpointd.wire.messages import SyncedDisks
 
 log = logging.getLogger(__name__)
@@ -230,18 +239,30 @@ class Checkpointer:
             return None
         return e.LateSuspend() if suspended_late else None
 
-    def scrub(self) -> e.DisksDiffer | None:
-        """Advance the disk scrub. Call this periodically while the guest is protected."""
+    def scrub(self, store_split_brain: Callable[[Problem], object]) -> e.Unprotectable | e.ReplicaUnreadable | None:
+        """Advance the disk scrub. Call this periodically while the guest is protected. `store_split_brain`: see
+        PrimaryService.
+        """
         if self._disks is None:
             return None
-        differing, repeated = self._disks.scrub(time.monotonic())
+        found, info = self._disks.scrub(time.monotonic()), self._domain.info
         self._stats.scrubbed(self._disks.scrubbed)
-        if not differing:
+        if not (regions := found.diverged or found.unreadable):
             return None
-        disk, region = differing[0]
-        problem = problems.disks_differ(len(differing), [*self._domain.info.disks][disk], region, repeated)
-        log.warning("%s", problem)
-        return e.DisksDiffer(problem, repeated=repeated > 0)
+        disk, numbers = [*info.disks][regions[0].disk], [each.number for each in regions]  # from one comparison
+        if not found.diverged:
+            problem = problems.replica_unreadable(disk, numbers)
+            log.warning("%s", problem)
+            return e.ReplicaUnreadable(problem)
+        problem = problems.disks_diverged(info.name, disk, numbers)
+        try:
+            store_split_brain(problem)
+        except (StateError, OwnershipError) as error:
+            # Unlike this session, the next one could overwrite the regions. The next pass finds them again.
+            log.error("%s This cannot be recorded yet. Do not restart the primary. %s", problem.message, error)
+            self._metrics.alarm()
+            return None
+        return e.Unprotectable(problem, SplitBrainError.exit_code)
 
     def _reserve_epoch(self, epoch: int) -> e.Unprotectable | None:
         """Reserve an epoch number. A failure ends protection, because the number could be reused."""

@@ -339,6 +339,7 @@ def _protect(
             managed=first.cluster is not None,
             handed_over=handed_over,
             store_handover=lambda epoch: update(lambda old: replace(old, handed_over=epoch)),
+            store_split_brain=lambda problem: update(lambda old: old.diverged(problem)),
             reserve=epochs.reserve,
             control=lambda deliver, fatal: ControlLink(
                 context,

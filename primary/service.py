@@ -17,6 +17,7 @@ from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import PrimaryStatus, unsafe_settings
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.capacity import mapping_limit
@@ -74,6 +75,8 @@ MAINTENANCE_INTERVAL = 0.05
 
 def _to_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | messages.End:
     if isinstance(request, e.SendInvalidate):
+        if request.reason.code == RefusalCode.SPLIT_BRAIN:
+            return messages.Invalidate("The disks have diverged", split_brain=request.reason)
         return messages.Invalidate(request.reason.message.removesuffix("."), request.keep_pages)
     return messages.End(request.reason, request.disks)
 
@@ -95,6 +98,7 @@ class PrimaryService:
         managed: bool = False,
         handed_over: int = 0,
         store_handover: Callable[[int], object],
+        store_split_brain: Callable[[Problem], object],
         reserve: Callable[[int], None],
         control: Callable[[Callable[[messages.Message], None], Callable[[BaseException], None]], ControlLink],
         bulk: Callable[[ControlLink], BulkLink],
@@ -107,12 +111,13 @@ class PrimaryService:
         `generations`, `managed`: see Hello. `reserve`: see Checkpointer. `watch`, `introduce`: see SecondaryPeer.
         `control` creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the
         bulk link, and `mirror` the mirror link of a session and term. `handed_over`: see Ownership. `store_handover`
-        stores a new value of it durably, or raises StateError.
+        stores a new value of it durably, or raises StateError. `store_split_brain` does so for Ownership.diverged().
         """
         self._options = options
         self._domain = domain
         self._term = term
         self._store_handover = store_handover
+        self._store_split_brain = store_split_brain
         self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
         self._events: queue.SimpleQueue[
@@ -602,8 +607,8 @@ class PrimaryService:
             self._maintained_at = now
             if event := self._checkpointer.maintain():
                 self._handle(event)
-            if machine.state is PrimaryState.PROTECTED and (differ := self._checkpointer.scrub()):
-                self._handle(differ)
+            if machine.state is PrimaryState.PROTECTED and (found := self._checkpointer.scrub(self._store_split_brain)):
+                self._handle(found)
             if self._colo and self._colo.mirroring and self._exit_status is None:
                 self._read_output()  # no periodic ack shows that output leaves
         if now - self._stats_read_at >= STATS_INTERVAL and self._exit_status is None:

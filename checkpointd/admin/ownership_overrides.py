@@ -288,6 +288,8 @@ def discard(guest: StoredGuest) -> None:
     def discarded(current: Ownership) -> Ownership:
         if current.generations != guest.record.generations:  # the operator has seen the losses of these
             _require_same(current, guest.record)
+        for volume in current.volumes:  # it may have changed unnoticed, so the resync must compare all regions
+            ChangeLog(guest.records.host_dir, current.uuid, volume.disk).remove()
         # An owner's record would count in `cluster recover`. Without one, the agent adopts the record in etcd.
         stored = current.cluster
         return (current.unmanaged() if stored and (stored.is_owner or stored.has_claim) else current).discarded()

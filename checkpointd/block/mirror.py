@@ -57,6 +57,8 @@ WRITE_LOG_DELETED: Final = Problem(
 class MirroredDisks:
     """All replicated disks of one guest. One thread at a time may call the methods."""
 
+    stable_writes = False  # each leg of the mirror reads the guest's pages separately
+
     def __init__(
         self,
         info: DomainInfo,

@@ -426,10 +426,10 @@ def _primary_disk_notes(disks: PrimaryDiskStatus) -> Iterator[str]:
             speed = f", {duration(disks.resync_eta_ns)} at {disks.resync_bytes_per_s >> 20}MiB/s{limit}"
         yield f"Disk resync: {-(-remaining >> 20)}MiB of {format_size(disks.bytes)} remaining{speed}."
     if scrub := disks.scrub:
-        if scrub.differences:
-            yield f"{scrub.differences}MiB of the replica disks differed from the guest's disks and were resent."
-        if scrub.damaged:
-            yield f"{scrub.damaged}MiB differed again after repair. Check both hosts' kernel logs for disk errors."
+        if scrub.differing:
+            yield f"{scrub.differing}MiB of the disks differ. See `checkpointd runbook CheckpointdDiskMismatch`."
+        if scrub.repaired:
+            yield f"{scrub.repaired}MiB were unreadable on the secondary and were resent. Check its kernel log."
         if scrub.unreadable:
             yield f"{scrub.unreadable}MiB of the disks are unreadable on one host. Check both hosts' kernel logs."
 

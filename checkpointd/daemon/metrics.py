@@ -279,12 +279,11 @@ class PrimaryMetrics(GuestMetrics):
         }
         self._mapped = self._gauge("mapped_bytes", "Guest memory kept mapped.")
         self._out_of_sync = self._gauge("disk_out_of_sync_bytes", "Bytes of the guest's disks that await resync.")
-        self._differences = CounterMirror(
-            self._counter("disk_scrub_mismatches", "MiB of replica disks that scrubbing found to differ and resent.")
+        self._repairs = CounterMirror(
+            self._counter("disk_scrub_repairs", "MiB of replica disks that were unreadable and were resent.")
         )
-        self._damaged = self._gauge(
-            "disk_damaged_regions", "MiB of the disks that differ again after repair, or are unreadable on one host."
-        )
+        self._differing = self._gauge("disk_differing_regions", "MiB of the disks that differ between the hosts.")
+        self._unreadable = self._gauge("disk_unreadable_regions", "MiB of the disks that one host cannot read.")
         self._delay = self._seconds(
             "output_delay", "Time from the end of an epoch to its output release.", buckets=DELAY_SECONDS
         )
@@ -410,8 +409,9 @@ class PrimaryMetrics(GuestMetrics):
         self._out_of_sync.set(nbytes)
 
     def scrubbed(self, scrub: ScrubStatus) -> None:
-        self._differences.set(scrub.differences)
-        self._damaged.set(scrub.damaged + scrub.unreadable)
+        self._repairs.set(scrub.repaired)
+        self._differing.set(scrub.differing)
+        self._unreadable.set(scrub.unreadable)
 
     def acked(self, nanoseconds: int) -> None:
         """Count an epoch that was acked `nanoseconds` after it was staged."""

@@ -55,8 +55,8 @@ class ScrubStatus:
     """The online verification of the disks, in regions of 1 MiB."""
 
     compared: int = 0  # regions compared in the current pass
-    differences: int = 0  # regions that differed and were resent, since the primary started
-    damaged: int = 0  # regions that differed again after that
+    differing: int = 0  # regions that differ, possibly because the guest changed a buffer during a write
+    repaired: int = 0  # regions that the secondary could not read and that were resent, since the primary started
     unreadable: int = 0  # regions that one of the hosts cannot read
 
 

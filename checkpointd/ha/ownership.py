@@ -222,6 +222,10 @@ class Ownership:
         """
         return self._next_generation(inherit=False)
 
+    def diverged(self, conflict: Problem) -> Ownership:
+        """Return the owner's record once its volumes are found to differ from their replica."""
+        return replace(self.with_unrelated_history(), conflict=conflict)
+
     def superseded(self) -> Ownership:
         """Return the record of a guest that has failed over to the peer."""
         return replace(self, owner=Side.PEER, secondary=Side.PEER, promoted=False, domain="", handed_over=0)

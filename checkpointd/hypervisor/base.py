@@ -126,6 +126,11 @@ class Disks(Protocol):
     def write_log(self) -> WriteLog: ...
 
     @property
+    def stable_writes(self) -> bool:
+        """Whether the disk and the write log get the same data even if the guest changes a buffer in flight."""
+        ...
+
+    @property
     def trackers(self) -> Mapping[int, Tracker]:
         """The persistent change tracker of each disk that has one, by index in DomainInfo.disks."""
         ...

@@ -195,6 +195,7 @@ class Invalidate:
 
     reason: _Text
     keep_pages: bool = False  # a new session follows immediately, and sends only the pages that have changed
+    split_brain: _Problem | None = None  # the scrub has found that the volumes have diverged
 
 
 @serializable

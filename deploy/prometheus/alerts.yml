@@ -196,12 +196,22 @@ groups:
             `checkpointd status` on that host, and report a bug with the output of `checkpointd diagnose`.
 
       - alert: CheckpointdDiskMismatch
-        # Regions that differ again after a repair, or that one host cannot read.
-        expr: max by (domain, uuid) (checkpointd_disk_damaged_regions) > 0
-        labels: {severity: critical}
+        # Not critical: a guest that changes a buffer during a write also causes a mismatch.
+        expr: max by (domain, uuid) (checkpointd_disk_differing_regions) > 0
+        labels: {severity: warning}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#disk-mismatch"
-          summary: "{{ $value }} MiB of the disks of {{ $labels.domain }} differ between the hosts or are unreadable"
+          summary: "{{ $value }} MiB of the disks of {{ $labels.domain }} differ between the hosts"
+          description: >-
+            This is harmless in swap and free space. Elsewhere, one volume was modified or is corrupt. The primary's log
+            names the regions. Check `dmesg` and `smartctl` on both hosts.
+
+      - alert: CheckpointdDiskUnreadable
+        expr: max by (domain, uuid) (checkpointd_disk_unreadable_regions) > 0
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#disk-is-unreadable"
+          summary: "{{ $value }} MiB of the disks of {{ $labels.domain }} are unreadable on one host"
           description: >-
             A disk on one host is probably failing. A failover could use damaged data. Check `dmesg` and `smartctl` on
             both hosts, and replace the disk.

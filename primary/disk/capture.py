@@ -66,7 +66,7 @@ class DiskCapture:
         self._parts: list[tuple[list[Frame], int]] = [([], 0)] * arenas
         self._changed = False  # a disk has changed since the last epoch in `_unsynced`
         self._durable: scrub.DurableEpoch | None = None  # the secondary's last durable epoch; None: unknown
-        self._scrub = scrub.Scrub(self._write_log, comparer)
+        self._scrub = scrub.Scrub(disks, comparer)
         # (epoch, write log epoch) of each epoch that has changed a disk and is not yet durable on the secondary.
         self._unsynced: list[tuple[int, int]] = []
 
@@ -204,14 +204,15 @@ class DiskCapture:
             self._write_log.synced = SyncedEpoch(self._session, *done[-1])
             self._durable = scrub.DurableEpoch(*done[-1])
 
-    def scrub(self, now: float) -> tuple[list[scrub.Region], int]:
-        """Advance the scrub. Return the mismatching regions, and how many of them were resynced before. They are marked
-        for the next resync, and no epoch is valid before that. `now` is in seconds.
+    def scrub(self, now: float) -> scrub.Findings:
+        """Advance the scrub; `now` is in seconds. Unless a region has diverged, the unreadable ones are marked for the
+        next resync, and no epoch is valid before that.
         """
-        differing = self._scrub.poll(self._durable, now) if self._durable else []
-        for disk, region in differing:
-            self._write_log.mark(disk, [region])
-        return differing, sum(region in self._scrub.damaged for region in differing)
+        found = self._scrub.poll(self._durable, now) if self._durable else scrub.Findings([], [])
+        if not found.diverged:
+            for disk, region in found.unreadable:
+                self._write_log.mark(disk, [region])
+        return found
 
     @property
     def scrubbed(self) -> ScrubStatus:

@@ -1,26 +1,36 @@
 """Verifies the secondary's disks against the guest's, region by region, while the guest is protected.
 
-A region can be compared if all writes to it are durable on the secondary. Both copies must then be identical; otherwise
-the region is resynced. The guest itself can cause a mismatch, by changing a buffer while it is being written. A second
-mismatch without a write in between indicates a faulty disk or driver, which the operator has to investigate.
+A region can be compared if all writes to it are durable on the secondary. A write reaches the guest's disk slightly
+before or after it is logged, so a mismatch counts only if it persists. It does not show which copy is right:
 
-A write reaches the guest's disk slightly before or after it is logged. So a mismatch counts only if it persists.
+    the secondary cannot read the region      it is resynced, once
+    no write can have caused the mismatch     a split brain: a volume was modified or is corrupt
+    a write may have caused it                it is only reported
+
+A write causes a harmless mismatch if the guest changes its buffer in flight, as Linux does with swap and temporary
+files (md(4), "Scrubbing and mismatches"). That is ruled out by Disks.stable_writes, or if the region was found
+identical after its last write.
 """
 
 from __future__ import annotations
 
+import logging
+from array import array
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.daemon.status import ScrubStatus
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 
 if TYPE_CHECKING:
-    from checkpointd.native.write_log import WriteLog
+    from checkpointd.hypervisor.base import Disks
     from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
+
+log = logging.getLogger(__name__)
 
 INTERVAL: Final = 1.0  # s between two comparisons
 BATCH: Final = 8  # regions per comparison: 3.6 hours for 100 GiB, and 1% of a slow disk's throughput
-RECHECK_DELAY: Final = 30.0  # s until a mismatch is checked again. Most guests treat a slower write as an error
+# s until a mismatch is checked again. A write waits for up to 30 s to be logged (block/nbd_device.py).
+RECHECK_DELAY: Final = 45.0
 
 
 class Region(NamedTuple):
@@ -40,100 +50,124 @@ class Mismatch(NamedTuple):
 
     recheck_at: float
     closed: int  # the region had no writes after this write log epoch
+    readable: bool  # on the secondary
+
+
+class Findings(NamedTuple):
+    """Confirmed mismatches that require an action."""
+
+    diverged: list[Region]  # both copies are readable, and one has changed without a write of the guest
+    unreadable: list[Region]  # only this host can read them, so they are to be resynced
 
 
 class Scrub:
     """Cycles through all regions of one guest's disks. Epoch loop thread only."""
 
-    def __init__(self, write_log: WriteLog, comparer: RegionComparer) -> None:
-        self._write_log = write_log
+    def __init__(self, disks: Disks, comparer: RegionComparer) -> None:
+        self._disks = disks
+        self._write_log = write_log = disks.write_log
         self._comparer = comparer
         self._next = Region(0, 0)
         self._begin_at = 0.0  # earliest start of the next comparison
         self._in_progress = False
         self._suspects: dict[Region, Mismatch] = {}
-        self._differing: list[Region] = []  # confirmed since the last poll()
-        # Resynced regions, with the write log epoch at which they were found identical afterwards; 0: not yet.
-        self._resynced: dict[Region, int] = {}
-        self.damaged: set[Region] = set()  # regions that differed again after a resync
-        self.unreadable: set[Region] = set()  # regions that one host failed to read at the last attempt
-        self.differences = 0  # total regions resynced
-        self.compared = 0  # regions compared in the current pass
+        self._now = 0.0  # of the last poll()
+        # By disk and region: the write log epoch at which both copies were last found identical; 0: never.
+        self._identical = [array("Q", [0]) * write_log.regions(disk) for disk in range(write_log.disks)]
+        self._findings = Findings([], [])  # since the last poll()
+        self._differing: set[Region] = set()  # confirmed mismatches that a write may have caused
+        self._unreadable: set[Region] = set()  # regions that one host failed to read at the last attempt
+        self._resynced: set[Region] = set()  # those of them that were resynced
+        self._repairs = 0  # total regions resynced
+        self._checked = 0  # regions compared in the current pass
 
     def cancel(self) -> None:
         """Drop the current comparison, because a resync starts."""
         self._in_progress = False
-        self._differing.clear()
 
-    def poll(self, synced: DurableEpoch, now: float) -> list[Region]:
-        """Start a comparison if one is due. Return the regions that need a resync."""
+    def poll(self, synced: DurableEpoch, now: float) -> Findings:
+        """Start a comparison if one is due. Return what was confirmed since the last call. `now` is in seconds."""
+        self._now = now
         self._comparer.tick()
+        if self._suspects and self._disks.stall():  # a write may be in flight for any time
+            self._suspects.clear()
         if not self._in_progress and now >= self._begin_at:
             self._begin_at = now + INTERVAL
             self._begin(synced, now)
-        found, self._differing = self._differing, []
+        found, self._findings = self._findings, Findings([], [])
         return found
 
     def _begin(self, synced: DurableEpoch, now: float) -> None:
         """Recheck mismatches that are due, or compare the next regions."""
-        disk, first = next((region for region, known in self._suspects.items() if known.recheck_at <= now), self._next)
+        due = next((region for region, known in self._suspects.items() if known.recheck_at <= now), None)
+        disk, first = due or self._next
         size, count = self._write_log.regions(disk), 1
-        if (disk, first) in self._suspects:
+        if due is not None:
             while count < BATCH and (disk, first + count) in self._suspects:
                 count += 1
         else:
             count = min(BATCH, size - first)
-            self.compared = count + (self.compared if first or disk else 0)
+            self._checked = count + (self._checked if first or disk else 0)
             end = first + count == size
             self._next = Region((disk + 1) % self._write_log.disks, 0) if end else Region(disk, first + count)
         self._in_progress = True
         self._comparer.compare(disk, first, count, lambda found: self._compared(disk, found, synced, now))
 
-    def _compared(self, disk: int, found: list[RegionChecksums], synced: DurableEpoch, now: float) -> None:
+    def _compared(self, disk: int, found: list[RegionChecksums], synced: DurableEpoch, began: float) -> None:
         self._in_progress = False
-        # Both hosts have finished reading, so every write that either may have seen is in the write log.
-        written = {*self._write_log.written_after(disk, synced.closed, found[0].region, len(found))}
-        differing = []
         for each in found:
             region = Region(disk, each.region)
             mismatch = self._suspects.get(region)
-            if mismatch and now < mismatch.recheck_at:
+            if mismatch and began < mismatch.recheck_at:
                 continue
             self._suspects.pop(region, None)
-            if each.region in written or each.epoch < synced.epoch or each.remote == IN_MEMORY or self._write_log.lost:
-                continue
-            self.unreadable.discard(region)
-            if not each.local or each.remote == UNREADABLE:
-                self.unreadable.add(region)
-            elif each.local != each.remote:
-                if mismatch and not self._write_log.written_after(disk, mismatch.closed, each.region, 1):
-                    differing.append(region)
-                else:
-                    self._suspects[region] = Mismatch(now + RECHECK_DELAY, synced.closed)
-            elif region in self._resynced:
-                self._resynced[region] = synced.closed
-        if differing:  # resync all suspects together, because each resync delays output
-            self._request_resync([*differing, *self._suspects], synced, now)
+            if self._written_after(region, synced.closed):
+                self._differing.discard(region)
+            elif each.epoch >= synced.epoch and each.remote != IN_MEMORY and not self._write_log.lost:
+                self._evaluate(region, each, mismatch, synced.closed)
 
-    def _request_resync(self, regions: list[Region], synced: DurableEpoch, now: float) -> None:
-        self._differing += regions
-        self.differences += len(regions)
-        self._suspects.clear()
-        for region in regions:
-            unchanged = self._resynced.get(region)
-            if unchanged is not None and not (
-                unchanged and self._write_log.written_after(region.disk, unchanged, region.number, 1)
-            ):
-                self.damaged.add(region)  # rechecked in the next pass
-            else:
-                self._suspects[region] = Mismatch(now + RECHECK_DELAY, synced.closed)
-            self._resynced[region] = 0
+    def _evaluate(self, region: Region, found: RegionChecksums, earlier: Mismatch | None, closed: int) -> None:
+        """Process the checksums of a region that has no writes after the write log epoch `closed`."""
+        readable = found.remote != UNREADABLE
+        if found.local and readable:
+            self._unreadable.discard(region)
+            self._resynced.discard(region)
+        else:
+            self._unreadable.add(region)
+        if not found.local or region in self._resynced:
+            return
+        if found.local == found.remote:
+            self._identical[region.disk][region.number] = closed
+            self._differing.discard(region)
+        elif earlier is None or earlier.readable != readable or self._written_after(region, earlier.closed):
+            self._suspects[region] = Mismatch(self._now + RECHECK_DELAY, closed, readable)
+        elif readable:
+            self._confirm(region)
+        elif not any(each.readable for each in self._suspects.values()):  # otherwise this host's volume is in doubt
+            self._findings.unreadable.append(region)
+            self._resynced.add(region)
+            self._repairs += 1
+
+    def _confirm(self, region: Region) -> None:
+        if self._disks.stable_writes or not self._written_after(region, self._identical[region.disk][region.number]):
+            self._findings.diverged.append(region)
+        elif region not in self._differing:
+            self._differing.add(region)
+            log.warning(
+                "MiB %d of the guest's disk %d differs on the secondary. Nothing is overwritten. This is harmless in "
+                "swap and free space. See `checkpointd runbook CheckpointdDiskMismatch`.",
+                region.number,
+                region.disk,
+            )
+
+    def _written_after(self, region: Region, closed: int) -> bool:
+        return bool(self._write_log.written_after(region.disk, closed, region.number, 1))
 
     def status(self) -> ScrubStatus:
         """Return the counters for `checkpointd status`, in regions."""
         return ScrubStatus(
-            compared=self.compared,
-            differences=self.differences,
-            damaged=len(self.damaged),
-            unreadable=len(self.unreadable),
+            compared=self._checked,
+            differing=len(self._differing),
+            repaired=self._repairs,
+            unreadable=len(self._unreadable),
         )

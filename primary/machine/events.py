@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from checkpointd.util.errors import ProtectionLostError
+
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import EndReason
     from checkpointd.primary.machine.exit_status import ExitStatus
@@ -103,11 +105,10 @@ class WriteLogOverflow(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class DisksDiffer(PrimaryEvent):
-    """The scrub has found mismatching regions. The next disk resync sends them."""
+class ReplicaUnreadable(PrimaryEvent):
+    """The scrub has found regions that the secondary cannot read. The next disk resync sends them."""
 
     problem: Problem
-    repeated: bool  # some regions were resynced before, which indicates faulty storage
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +230,7 @@ class Unprotectable(PrimaryEvent):
     """The running guest can no longer be protected, for example because a device was attached."""
 
     problem: Problem
+    exit_code: int = ProtectionLostError.exit_code
 
 
 @dataclass(frozen=True, slots=True)

@@ -247,12 +247,10 @@ class PrimaryMachine:
                 self._alarm_once(event, problems.WRITE_LOG_OVERFLOW)
                 self._enter(PrimaryState.SYNCING, problems.WRITE_LOG_OVERFLOW)
                 self._next.start_sync()
-            case e.DisksDiffer(problem, repeated):
+            case e.ReplicaUnreadable(problem):
                 if self.state is PrimaryState.PROTECTED:
                     self._enter(PrimaryState.SYNCING, problem)
                     self._next.start_sync()
-                if repeated:
-                    self._emit(e.Alarm(problem))
             case e.LateSuspend():
                 self._next.late_suspend(self._now)
                 if self._network_disk.is_confirmed(self.policy.max_output_delay_ns, self._now):
@@ -300,9 +298,9 @@ class PrimaryMachine:
                 self._on_peer_exit_checked(event)
             case e.GuestEnded(reason):
                 self._on_guest_ended(reason)
-            case e.Unprotectable(problem):
+            case e.Unprotectable(problem, exit_code):
                 if self.state is not PrimaryState.STOPPING:
-                    self._abort(problem)
+                    self._abort(problem, exit_code)
             case e.StopRequested(resize):
                 self._resize |= resize
                 self._stop(problems.STOP_REQUESTED, ExitStatus(0, problems.STOPPED))

@@ -126,16 +126,24 @@ def arena_overflow(epoch: int, dirty: int, arena_pages: int, *, buffering: bool)
     )
 
 
-def disks_differ(mib: int, disk: str, first_mib: int, repeated_mib: int) -> Problem:
-    problem = Problem(
-        "disks-differ",
-        f"The scrub found {mib} MiB that differ between the guest's disks and the secondary's, first at MiB "
-        f"{first_mib} of {disk}. These regions are being resynced. No action is needed unless this recurs.",
+def replica_unreadable(disk: str, regions: list[int]) -> Problem:
+    return Problem(
+        "replica-unreadable",
+        f"The secondary cannot read MiB {', '.join(map(str, regions))} of {disk}. These regions are being resynced.",
+        "Check the kernel log of its host for disk errors.",
     )
-    if not repeated_mib:
-        return problem
-    hint = "Check the kernel logs of both hosts for disk errors."
-    return _extended(problem, f"{repeated_mib} MiB differ again after an earlier resync.", hint)
+
+
+def disks_diverged(name: str, disk: str, regions: list[int]) -> Problem:
+    guest = shlex.quote(name)
+    return Problem(
+        "split-brain",
+        f"Split brain: the two copies of {name} differ in MiB {', '.join(map(str, regions))} of {disk}, and possibly "
+        "elsewhere. One volume was modified by another program, or is corrupt. Nothing is overwritten.",
+        f"To keep the primary's copy, run `checkpointd discard {guest}` on the secondary. To keep the secondary's, "
+        f"shut the guest down, run that command on the primary, and run `checkpointd failover {guest} --force` on the "
+        "secondary. See `checkpointd runbook split-brain`.",
+    )
 
 
 def invariant_violated(fact: str, value: bool, state: PrimaryState) -> Problem:

@@ -309,8 +309,11 @@ class GuestDriver:
                 self._receiver.query(epoch, part)
             case messages.RegionsRequest():
                 self._send_regions(message)
-            case messages.Invalidate(reason, keep_pages):
+            case messages.Invalidate(reason, keep_pages, split_brain):
                 self.handle(ev.InvalidateReceived(session, reason, keep_pages))
+                if split_brain and self.state is SecondaryState.INVALIDATED:  # the primary exits, and cannot report it
+                    self._raise_new_alarm(split_brain)
+                    self.store_conflict(split_brain, lambda: None)
             case messages.End(reason, disks):
                 self.handle(ev.EndReceived(session, reason, disks))
             case messages.ColoRequest(attempt):

@@ -15,7 +15,7 @@ from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
-from checkpointd.secondary.disk.monitor import VolumeMonitor
+from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
 from tests.support.oracles.resources import value_of
 from tests.support.processes import send_signal, until
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
@@ -107,40 +107,26 @@ def test_resync_onto_a_replaced_volume_restores_consistency(pair: Pair, store: G
     assert_consistent(again, store)
 
 
-def test_scrub_repairs_corruption_and_raises_an_alarm_if_it_recurs(
+def test_scrub_rewrites_a_region_that_the_secondary_cannot_read(
     pair: Pair, store: Guest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scrub, "INTERVAL", 0.05)
     monkeypatch.setattr(scrub, "RECHECK_DELAY", 0.5)
-    monkeypatch.setattr(
-        VolumeMonitor, "tick", lambda *_: None
-    )  # corruption by the device does not change the modification time
     secondary = pair.secondary()
     engine = protected(pair.engine(store, secondary))
+    read, before = DiskStore.read, engine.gate.disk_bytes
 
-    def found(what: str) -> int:
-        disks = engine.service.status().disks
-        assert disks is not None
-        return int(getattr(disks.scrub, what)) if disks.scrub else 0
+    def fail_until_resent(self: DiskStore, disk: str, offset: int, length: int) -> bytes | None:
+        if offset == 5 * REGION_BYTES and engine.gate.disk_bytes == before:
+            raise DiskFailedError("Input/output error")
+        return read(self, disk, offset, length)
 
-    def change() -> None:
-        """Flip a bit in the sixth MiB of the secondary's volume."""
-        with secondary.volume(store).open("r+b", buffering=0) as volume:
-            volume.seek(5 * REGION_BYTES + 7)
-            byte = volume.read(1)
-            volume.seek(5 * REGION_BYTES + 7)
-            volume.write(bytes([byte[0] ^ 1]))
-
-    until(lambda: found("compared"), "a comparison")
-    for damaged in (0, 1):
-        with engine.no_epochs():  # otherwise the repair may precede the comparison
-            change()
-            assert secondary.replica(store).difference
-        until(lambda: found("differences") == 1 + damaged, "the difference")  # noqa: B023 - called immediately
-        protected(engine)
-        assert_consistent(secondary, store)
-        assert found("damaged") == damaged
-    assert value_of(engine.metrics, "alarms_total") == 1
+    monkeypatch.setattr(DiskStore, "read", fail_until_resent)
+    until(lambda: value_of(engine.metrics, "disk_scrub_repairs_total") == 1, "the repair")
+    until(lambda: value_of(engine.metrics, "disk_unreadable_regions") == 0, "a successful read")
+    protected(engine)
+    assert 0 < engine.gate.disk_bytes - before < 2 * REGION_BYTES
+    assert_consistent(secondary, store)
 
 
 def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:

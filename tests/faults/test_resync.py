@@ -35,7 +35,7 @@ OPTIONS: dict[str, Any] = {"disk_journal": MIB, "peer_timeout": 3600 * 10**9}
 @pytest.fixture(autouse=True)
 def no_scrub(monkeypatch: pytest.MonkeyPatch) -> None:
     """The scrub reads the disks, too, and would be counted."""
-    monkeypatch.setattr(scrub.Scrub, "poll", lambda *_: [])
+    monkeypatch.setattr(scrub.Scrub, "poll", lambda *_: scrub.Findings([], []))
 
 
 def disk_of(guest: Guest) -> Path:

@@ -57,6 +57,8 @@ def tracker_of(info: DomainInfo, era_file: Path, volume: Path) -> Tracker:
 class EmbeddedDisks:
     """The disk of an embedded guest. The guest's host serves it (csrc/disk.h), and shares its write log."""
 
+    stable_writes = True  # the guest leaves a request's page unchanged until it completes
+
     def __init__(
         self, send: Callable[[Message], Message], tracker: Tracker, memory: int, wanted: int, file: int, size: int
     ) -> None:

@@ -30,6 +30,7 @@ def _meter_reads(name: str) -> None:
 def _install() -> None:
     from checkpointd.block.tracking.change_log import ChangeLog
     from checkpointd.primary.disk.capture import DiskCapture
+    from checkpointd.primary.disk.scrub import Findings
 
     take, reopen = DiskCapture.take, ChangeLog.reopen
 
@@ -45,7 +46,7 @@ def _install() -> None:
     _meter_reads("pread")
     _meter_reads("preadv")
     DiskCapture.take = metered_take  # type: ignore[method-assign, assignment]  # the meter
-    DiskCapture.scrub = lambda *_: ([], 0)  # type: ignore[method-assign]  # not part of a resync
+    DiskCapture.scrub = lambda *_: Findings([], [])  # type: ignore[method-assign]  # not part of a resync
     if os.environ.get("DISK_METER_PLANT"):
         ChangeLog.reopen = forgetful_reopen  # type: ignore[method-assign, assignment]  # the plant
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
 from checkpointd.primary.disk.checksums import RegionComparer
-from checkpointd.wire.messages import IN_MEMORY, RegionsReply, RegionsRequest
+from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, RegionsReply, RegionsRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -53,6 +53,8 @@ def records(pieces: Iterable[memoryview]) -> list[tuple[int, int, bytes | int]]:
 
 class FakeDisks:
     """The disks of one guest. A resync advances only with copy_some()."""
+
+    stable_writes = True
 
     def __init__(self, sizes: Iterable[int], ring_bytes: int = 2 << 20) -> None:
         self.content = [bytearray(size) for size in sizes]
@@ -132,6 +134,7 @@ class FakeComparison(RegionComparer):
 
     def __init__(self, disks: Disks, key: DigestKey) -> None:
         self.asked: list[RegionsRequest] = []
+        self.unreadable: set[tuple[int, int]] = set()  # disk and region, on the secondary
         self.reader = FakeReader()
         self._key = key
         super().__init__(disks, self.asked.append, self.reader)
@@ -147,7 +150,8 @@ class FakeComparison(RegionComparer):
         for region in range(wanted.first, wanted.first + wanted.count):
             there = volumes[wanted.disk][region * REGION_BYTES : (region + 1) * REGION_BYTES]
             late = (wanted.disk, region) in waiting
-            digests.append(IN_MEMORY if late else self._key.digest(there))
+            digest = UNREADABLE if (wanted.disk, region) in self.unreadable else self._key.digest(there)
+            digests.append(IN_MEMORY if late else digest)
         self.on_remote(RegionsReply(wanted.number, epoch, b"".join(digests)), self._key)
 
     def read_some(self) -> None:

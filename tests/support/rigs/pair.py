@@ -434,6 +434,7 @@ class Engine:
                 first_epoch=block.start,
                 replicated=block.start > 1,
                 reserve=reserve,
+                store_split_brain=lambda problem: records.update(guest.info.uuid, lambda old: old.diverged(problem)),
                 store_handover=lambda epoch: records.update(
                     guest.info.uuid, lambda old: replace(old, handed_over=epoch)
                 ),

@@ -10,7 +10,10 @@ import pytest
 from checkpointd.native import DigestKey
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.disk.capture import DiskCapture
+from checkpointd.primary.disk.scrub import Findings, Region
 from checkpointd.primary.machine import events as e
+from checkpointd.util.errors import SplitBrainError, StateError
+from checkpointd.util.problem import Problem
 from tests.support.fakes.disks import FakeDisks, records
 
 if TYPE_CHECKING:
@@ -94,3 +97,15 @@ def test_failed_checkpoint_with_only_disks_closed_leaves_output_alone(disks: Fak
     assert isinstance(failed, e.StageFailed)
     assert not failed.output_closed
     assert call.output.unplug() not in calls.mock_calls, "it was never plugged"
+
+
+def test_scrub_divergence_ends_protection_only_once_it_is_stored() -> None:
+    domain, capture, metrics = Mock(), Mock(), Mock()
+    domain.info.name, domain.info.disks = "web", {"xvda": 1 << 30, "xvdb": 1 << 30}
+    capture.scrub.return_value = Findings([Region(1, 7), Region(1, 9)], [Region(1, 8)])
+    checkpointer = Checkpointer(domain, Mock(), capture, Mock(), metrics, Mock())
+    assert checkpointer.scrub(Mock(side_effect=StateError("The disk is full."))) is None
+    metrics.alarm.assert_called_once()
+    stored: list[Problem] = []
+    assert checkpointer.scrub(stored.append) == e.Unprotectable(stored[0], SplitBrainError.exit_code)
+    assert "MiB 7, 9 of xvdb" in stored[0].message

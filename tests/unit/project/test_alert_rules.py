@@ -216,9 +216,10 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         {4: set(), 7: {"AuditMismatch"}, 69: set()},
     ),
     "a disk of a host fails slowly": (
-        series("disk_damaged_regions", PRIMARY, (5, 0), (5, 1)),
-        {4: set(), 6: {"DiskMismatch"}},
+        series("disk_unreadable_regions", PRIMARY, (5, 0), (5, 1)),
+        {4: set(), 6: {"DiskUnreadable"}},
     ),
+    "the volumes differ": (series("disk_differing_regions", PRIMARY, (5, 0), (5, 1)), {4: set(), 6: {"DiskMismatch"}}),
     "storage hangs, and recovers": (
         series("storage_stalled_seconds", SECONDARY, (5, 0), (5, 20), (5, 0)),
         {4: set(), 6: {"StorageStalled"}, 11: set()},

@@ -356,7 +356,7 @@ def test_decode_invalid_json_names_message(what: str, payload: bytes, kind: Kind
         ("INVALIDATE.reason", b'{"reason":"\\ud800"}'),
         ("INVALIDATE.reason", b'{"reason":"a\\nb"}'),
         ("INVALIDATE.reason", b'{"reason":"' + b"x" * 1025 + b'"}'),
-        ("INVALIDATE.more", b'{"reason":"a","more":1}'),
+        ("INVALIDATE.more", b'{"reason":"a","split_brain":null,"more":1}'),
         ("INVALIDATE.keep_pages", b'{"reason":"a","keep_pages":true}'),  # belongs in the header
     ],
 )

@@ -1,19 +1,20 @@
-"""The scrub finds and resyncs regions that a faulty disk has corrupted."""
+"""The scrub reports each mismatch that no write explains, and resyncs only what the secondary cannot read."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.block.io_stall import Stall
 from checkpointd.daemon.status import ScrubStatus
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.scrub import INTERVAL, RECHECK_DELAY, DurableEpoch, Region, Scrub
-from checkpointd.wire.messages import UNREADABLE, RegionsReply
 from tests.support.fakes.disks import FakeComparison, FakeDisks
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ KEY = DigestKey(bytes(32))
 BLOCK = 4096
 SIZES = (10 * REGION_BYTES, REGION_BYTES)
 PASS = 4  # polls after which every region has been compared
+CONFIRMED = RECHECK_DELAY + 3 * PASS  # s after which a mismatch is confirmed
 SETTLES = RECHECK_DELAY / 2  # s; the longest delay of a write to the guest's disk
 
 
@@ -34,7 +36,8 @@ class Hosts:
         self.guest.write_log.start()
         self.peer = [bytearray(size) for size in SIZES]
         self.comparison = FakeComparison(self.guest, KEY)
-        self.scrub = Scrub(self.guest.write_log, self.comparison)
+        self.scrub = Scrub(self.guest, self.comparison)
+        self.resynced: list[Region] = []
         self.now, self.epoch = 0.0, 0
         self.synced = DurableEpoch(0, 0)
         self.sync()
@@ -51,15 +54,24 @@ class Hosts:
         self.peer[disk][at : at + len(data)] = data
 
     def poll(self, seconds: float = INTERVAL) -> list[Region]:
-        """Advance the time, and return the regions that need a resync."""
+        """Advance the time, and return the regions that have diverged."""
         found: list[Region] = []
         until = self.now + seconds
         while self.now < until:
             self.now += INTERVAL
-            found += self.scrub.poll(self.synced, self.now)
+            found += self.poll_once()
             self.comparison.answer(self.peer, self.epoch)
             self.comparison.read_some()
-        return found + self.scrub.poll(self.synced, self.now)
+        return found + self.poll_once()
+
+    def poll_once(self) -> list[Region]:
+        found = self.scrub.poll(self.synced, self.now)
+        self.resynced += found.unreadable
+        return found.diverged
+
+    @property
+    def status(self) -> ScrubStatus:
+        return replace(self.scrub.status(), compared=0)
 
 
 @pytest.fixture
@@ -69,57 +81,84 @@ def hosts() -> Iterator[Hosts]:
     made.guest.close()
 
 
-def test_corruption_is_resynced_and_counts_as_damage_when_repeated(hosts: Hosts) -> None:
-    assert hosts.poll(2 * RECHECK_DELAY) == []
-    hosts.peer[0][7 * REGION_BYTES + 5] ^= 1
-    assert hosts.poll(RECHECK_DELAY + 2 * PASS) == [(0, 7)]
-    hosts.guest.write_log.mark(0, [7])
+@pytest.mark.parametrize("stable", [False, True])
+@pytest.mark.parametrize("local", [False, True])
+def test_change_without_a_write_is_divergence_and_is_not_resynced(hosts: Hosts, local: bool, stable: bool) -> None:
+    hosts.guest.stable_writes = stable
+    hosts.write(0, 7 * REGION_BYTES, b"x" * BLOCK)
     hosts.sync()
-    assert replace(hosts.scrub.status(), compared=0) == ScrubStatus(differences=1)
-    # The region is resynced, and the secondary's disk corrupts it again.
-    assert hosts.poll(2 * RECHECK_DELAY + PASS) == [(0, 7)]
-    assert (hosts.scrub.differences, hosts.scrub.damaged) == (2, {(0, 7)})
-    hosts.peer[0][7 * REGION_BYTES + 5] ^= 1
-    assert hosts.poll(3 * RECHECK_DELAY) == []
+    assert hosts.poll(0 if stable else PASS) == []
+    (hosts.guest.content if local else hosts.peer)[0][7 * REGION_BYTES + 5] ^= 1
+    assert hosts.poll(CONFIRMED) == [(0, 7)]
+    assert hosts.resynced == []
 
 
-def test_buffer_changed_during_write_is_no_damage(hosts: Hosts) -> None:
-    """The two hosts then store different data, although nothing is faulty."""
-    for sent in (1, 2, 3):
-        hosts.write(0, 7 * REGION_BYTES, bytes([sent]) * BLOCK)
-        hosts.peer[0][7 * REGION_BYTES] ^= 0xFF
-        hosts.sync()
-        assert hosts.poll(RECHECK_DELAY + 2 * PASS) == [(0, 7)]
-        hosts.peer[0][7 * REGION_BYTES] ^= 0xFF
-        hosts.guest.write_log.mark(0, [7])
-        hosts.sync()
-        assert hosts.poll(2 * RECHECK_DELAY) == []
-        assert (hosts.scrub.differences, hosts.scrub.damaged) == (sent, set())
+@pytest.mark.parametrize("earlier_boot", [False, True])
+def test_buffer_changed_during_write_is_only_reported(hosts: Hosts, earlier_boot: bool) -> None:
+    hosts.guest.stable_writes = False
+    if not earlier_boot:
+        hosts.poll(PASS)
+        hosts.write(0, 7 * REGION_BYTES, b"x" * BLOCK)
+    hosts.peer[0][7 * REGION_BYTES] ^= 0xFF
+    hosts.sync()
+    assert hosts.poll(3 * CONFIRMED) == hosts.resynced == []
+    assert hosts.status == ScrubStatus(differing=1)
+    hosts.write(0, 7 * REGION_BYTES, b"y" * BLOCK)
+    hosts.sync()
+    assert hosts.poll(CONFIRMED) == []
+    assert hosts.status == ScrubStatus()
 
 
-def test_unreadable_region_is_no_mismatch(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
-    digests = [KEY.digest(bytes(REGION_BYTES))] * 8
-    digests[3] = UNREADABLE
-    hosts.scrub.poll(hosts.synced, INTERVAL)
-    read = hosts.guest.read
+def test_write_to_stalled_storage_is_no_divergence(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts.write(0, 0, b"x" * BLOCK, late=True)
+    hosts.sync()
+    hosts.poll(PASS)
+    monkeypatch.setattr(hosts.guest, "stall", lambda: Stall("volume", 15.0))
+    assert hosts.poll(CONFIRMED) == []
 
-    def reads(disk: int, region: int) -> bytes:
-        if region == 4:
-            raise OSError(5, "it is broken")
-        return read(disk, region)
 
-    with monkeypatch.context() as broken:
-        broken.setattr(hosts.guest, "read", reads)
-        hosts.comparison.on_remote(RegionsReply(hosts.comparison.asked.pop().number, 1, b"".join(digests)), KEY)
-        hosts.comparison.read_some()
-    assert hosts.scrub.unreadable == {(0, 3), (0, 4)}
-    assert hosts.poll(3 * RECHECK_DELAY) == []
-    assert not hosts.scrub.unreadable
+def test_slow_comparison_does_not_shorten_the_recheck_delay(hosts: Hosts) -> None:
+    hosts.poll_once()
+    hosts.now += RECHECK_DELAY
+    hosts.guest.content[0][0] = 1  # a write that is not logged yet
+    assert hosts.poll(SETTLES) == []
+
+
+def test_region_that_the_secondary_cannot_read_is_resynced_once(hosts: Hosts) -> None:
+    hosts.comparison.unreadable = {(0, 3)}
+    assert hosts.poll(3 * CONFIRMED) == []
+    assert (hosts.resynced, hosts.status) == ([(0, 3)], ScrubStatus(repaired=1, unreadable=1))
+    hosts.comparison.unreadable = set()
+    hosts.poll(PASS)
+    assert hosts.status == ScrubStatus(repaired=1)
+
+
+def test_single_read_error_on_a_differing_region_causes_no_resync(hosts: Hosts) -> None:
+    hosts.guest.content[0][0] = 1
+    hosts.poll(PASS)
+    hosts.comparison.unreadable = {(0, 0)}
+    hosts.poll(RECHECK_DELAY)
+    hosts.comparison.unreadable = set()
+    assert (hosts.poll(2 * CONFIRMED), hosts.resynced) == ([(0, 0)], [])
+
+
+def test_unconfirmed_mismatch_defers_the_resync_of_other_regions(hosts: Hosts) -> None:
+    hosts.comparison.unreadable = {(0, 0)}
+    hosts.poll(PASS)
+    hosts.guest.content[1][0] = 1
+    assert (hosts.poll(CONFIRMED), hosts.resynced) == ([(1, 0)], [])
+
+
+def test_region_that_the_primary_cannot_read_is_only_reported(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts.comparison.unreadable = {(0, 3)}
+    monkeypatch.setattr(hosts.guest, "read", Mock(side_effect=OSError(5, "Input/output error")))
+    assert hosts.poll(CONFIRMED) == hosts.resynced == []
+    assert hosts.status == ScrubStatus(unreadable=11)
 
 
 def differences(hosts: Hosts, seed: int) -> int:
     """Simulate an hour of writes, some of which reach the disk late. Return the number of mismatches."""
-    chance, since = Random(seed), 0.0
+    chance, since, found = Random(seed), 0.0, 0
     for _ in range(3600):
         if hosts.guest.late and hosts.now - since > SETTLES:
             hosts.guest.settle()
@@ -131,13 +170,13 @@ def differences(hosts: Hosts, seed: int) -> int:
             hosts.write(disk, at, chance.randbytes(8) * (BLOCK // 8), late=chance.random() < 0.5)
         if chance.random() < 0.7:
             hosts.sync()
-        hosts.poll()
-    return hosts.scrub.differences
+        found += len(hosts.poll())
+    return found
 
 
 def test_concurrent_writes_cause_no_mismatch(hosts: Hosts) -> None:
     assert differences(hosts, 1) == 0
-    assert hosts.scrub.compared
+    assert hosts.scrub.status().compared
 
 
 def test_delayed_write_causes_mismatch_without_recheck(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:

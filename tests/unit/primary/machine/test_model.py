@@ -285,9 +285,9 @@ class Driver(RuleBasedStateMachine):
         self.log.add(page)
 
     @precondition(lambda self: self.has_disks)
-    @rule(again=st.booleans())
-    def scrub_finds_a_difference(self, again: bool) -> None:
-        self.feed(e.DisksDiffer(problems.disks_differ(1, "xvda", 0, again), again))
+    @rule()
+    def scrub_finds_an_unreadable_region(self) -> None:
+        self.feed(e.ReplicaUnreadable(problems.replica_unreadable("xvda", [0])))
 
     @precondition(lambda self: self.has_disks and not self.stopped)
     @rule(blocks=st.sets(st.integers(0, BLOCKS - 1), min_size=1), full=st.booleans())

@@ -1,0 +1,70 @@
+"""A volume that changes under a protected guest never replaces the other copy without an operator's command."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from checkpointd.demo.rig import PATIENCE, Rig
+from checkpointd.util.errors import SplitBrainError
+from tests.support.processes import until
+from tests.support.rigs.embedded_hosts import NAME, Host
+
+FAST_SCRUB = "from checkpointd.primary.disk import scrub\nscrub.INTERVAL, scrub.RECHECK_DELAY = 0.05, 1.0"
+VALUE = "acknowledged"
+Hosts = tuple[Host, Host]
+
+pytestmark = pytest.mark.slow
+
+
+def overwrite(path: Path, offset: int, data: bytes) -> None:
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)
+
+
+@pytest.fixture
+def restored(short_tmp_path: Path) -> Iterator[Hosts]:
+    """Two hosts, after the scrub has found that a backup was written over the volume of the running guest."""
+    keys, address = short_tmp_path / "keys", f"127.0.0.1:{Rig.udp_port()}"
+    keys.mkdir(mode=0o700)
+    with (
+        Host(short_tmp_path / "a", "primary", keys, address) as alpha,
+        Host(short_tmp_path / "b", "secondary", keys, address) as beta,
+    ):
+        beta.start_secondary()
+        alpha.boot()
+        alpha.write("old")
+        alpha.patch(FAST_SCRUB)
+        primary, backup = alpha.protect(beta), alpha.volume.read_bytes()
+        alpha.write(VALUE)
+        until(lambda: beta.has(VALUE), "the replicated write")
+        overwrite(alpha.volume, 0, backup)
+        until(lambda: primary.process.poll() is not None or not beta.has(VALUE), "the scrub", PATIENCE)
+        assert beta.has(VALUE), "the only copy was overwritten"
+        assert primary.process.poll() == SplitBrainError.exit_code, primary.tail()
+        yield alpha, beta
+
+
+def test_restored_volume_replaces_the_replica_only_after_discard(restored: Hosts) -> None:
+    alpha, beta = restored
+    assert alpha.read() == VALUE, "the guest runs, and its output is not blocked"
+    until(lambda: all("differ in MiB" in host.run("status").stdout for host in restored), "the report on both hosts")
+    assert beta.has(VALUE)
+    beta.do("discard", NAME)
+    alpha.shut_down(alpha.protect(beta))
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
+
+
+def test_restored_volume_is_discarded_and_the_guest_boots_from_the_replica(restored: Hosts) -> None:
+    alpha, beta = restored
+    alpha.shut_down()
+    alpha.do("discard", NAME)
+    beta.do("failover", NAME, "--force")
+    beta.boot()
+    assert beta.read() == VALUE
+    alpha.start_secondary()
+    beta.shut_down(beta.protect(alpha))
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
