@@ -32,6 +32,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(dest="keys_command", metavar="COMMAND", required=True)
     show = _command(commands, "show", "print this host's public key, which is generated on first use")
     show.add_argument("--quiet", action="store_true", help="print only the key")
+    renew = _command(commands, "renew", "replace this host's key, if it is damaged or disclosed")
+    renew.add_argument("--force", action="store_true", help="also replace a valid key; stop all protection first")
     trust = _command(commands, "trust", "trust a peer's public key")
     trust.add_argument("name", metavar="NAME", help="the peer's name or address, as given to --secondary")
     trust.add_argument("key", metavar="PUBLICKEY", help="the peer's public key, or a file that contains it")
@@ -54,6 +56,8 @@ def run(args: argparse.Namespace) -> int:
     match args.keys_command:
         case "show":
             _show(store, quiet=args.quiet)
+        case "renew":
+            _renew(store, force=args.force)
         case "trust":
             store.trust(args.name, _public_key(args.key))
             print(f"{args.name} is now trusted by this host.")
@@ -63,6 +67,22 @@ def run(args: argparse.Namespace) -> int:
             store.remove(args.name)
             print(f"{args.name} is no longer trusted. Restart the secondary to close its existing connections.")
     return 0
+
+
+def _renew(store: KeyStore, *, force: bool) -> None:
+    try:
+        store.own()
+    except KeyFileError:
+        pass
+    else:
+        if not force:
+            raise KeyFileError(
+                "This host's key is valid, and was not replaced. Its peers would reject a new key, which can cause a "
+                "failover. Stop the primaries or leave the cluster, then run `checkpointd keys renew --force`."
+            )
+    store.renew()
+    _show(store, quiet=False)
+    print("\nRun `checkpointd keys remove NAME` there first. Then restart the daemons on this host.")
 
 
 def _show(store: KeyStore, *, quiet: bool) -> None:

@@ -27,6 +27,15 @@ _DIRECTORY: Final = "cluster"
 _FILE: Final = "membership.json"
 
 
+class CorruptMembershipError(StateError):
+    """The host has joined a cluster, but its membership cannot be decoded."""
+
+
+def directory_of(state_dir: Path) -> Path:
+    """Return the directory of the membership and the certificates."""
+    return state_dir / _DIRECTORY
+
+
 @codec.serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:
@@ -40,7 +49,7 @@ class Membership:
 
     @property
     def directory(self) -> Path:
-        return self.state_dir / _DIRECTORY
+        return directory_of(self.state_dir)
 
     @classmethod
     def load(cls, state_dir: Path) -> Membership | None:
@@ -54,8 +63,8 @@ class Membership:
         except OSError as error:
             raise StateError(f"Cannot read {path}: {error.strerror}. Run this command as root.") from error
         except codec.CodecError as error:
-            raise StateError(
-                f"{path} is corrupt: {error}. Remove it, and repeat `checkpointd cluster join`."
+            raise CorruptMembershipError(
+                f"{path} is corrupt: {error}. Run `checkpointd cluster join --etcd URLS` to repair it."
             ) from error
 
     @classmethod

@@ -36,6 +36,7 @@ _TITLE: Final = "checkpointd key file 1"
 _FILE_MAX: Final = 4096  # bytes; a pair has under 200
 _Z85: Final = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
 _NAME: Final = re.compile(r"[A-Za-z0-9:][A-Za-z0-9.:_-]{0,63}")  # also allows IP addresses
+_RENEW: Final = "Run `checkpointd keys renew` to generate a new pair, which the other hosts must trust again."
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +78,8 @@ def read_public(path: Path) -> bytes:
     words = [line.removeprefix("public ") for line in lines if line.strip()]
     if any(line.startswith("secret ") for line in lines):
         raise KeyFileError(
-            f"{path} contains a secret key, which must never leave its host. Remove that key file on its host to "
-            "generate a new pair, and copy the output of `checkpointd keys show` instead."
+            f"{path} contains a secret key, which must never leave its host. Run `checkpointd keys renew --force` "
+            "there, and copy the public key that it prints."
         )
     if words[:1] == [_TITLE]:
         del words[0]
@@ -117,20 +118,19 @@ class KeyStore:
             _write_new(self._own, pair.public, pair.secret)
         public, secret = _read(self._own)
         if secret is None:
-            raise KeyFileError(
-                f"{self._own} has no secret key. Restore it or remove it. Removal generates a new pair, which the "
-                "other host must trust again."
-            )
+            raise KeyFileError(f"{self._own} has no secret key. {_RENEW}")
         try:
             matches = zmq.curve_public(secret) == public
         except zmq.ZMQError:
             matches = False
         if not matches:
-            raise KeyFileError(
-                f"The public and secret keys in {self._own} do not match. Restore it or remove it. Removal generates "
-                "a new pair, which the other host must trust again."
-            )
+            raise KeyFileError(f"The public and secret keys in {self._own} do not match. {_RENEW}")
         return KeyPair(public, secret)
+
+    def renew(self) -> None:
+        """Atomically replace this host's pair by a new one."""
+        pair = _new_pair()
+        _write_new(self._own, pair.public, pair.secret, replace=True)
 
     def trusted(self) -> dict[str, bytes]:
         """Return the keys from `checkpointd keys trust` by name. Raises KeyFileError if a file is invalid."""
@@ -235,8 +235,8 @@ def _remove(path: Path) -> bool:
     return True
 
 
-def _write_new(path: Path, public: bytes, secret: bytes | None = None) -> bool:
-    """Create a key file atomically and durably. Returns False, and changes nothing, if it exists."""
+def _write_new(path: Path, public: bytes, secret: bytes | None = None, *, replace: bool = False) -> bool:
+    """Create a key file atomically and durably. Without `replace`, returns False and changes nothing if it exists."""
     text = f"{_TITLE}\npublic {public.decode('ascii')}\n"
     if secret is not None:
         text += f"secret {secret.decode('ascii')}\n"
@@ -249,11 +249,11 @@ def _write_new(path: Path, public: bytes, secret: bytes | None = None) -> bool:
                 file.write(text.encode("ascii"))
                 file.flush()
                 os.fsync(fd)
-            os.link(temporary, path)  # unlike rename, this never replaces an existing file
+            (os.replace if replace else os.link)(temporary, path)  # link() never replaces an existing file
         except FileExistsError:
             return False
         finally:
-            os.unlink(temporary)
+            temporary.unlink(missing_ok=True)
         fsync_directory(path.parent)
     except OSError as error:
         raise KeyFileError(
@@ -269,6 +269,14 @@ def _make_directory(directory: Path) -> None:
         raise KeyFileError(f"Other users can write to {directory}. Run `chmod 700 {directory}`.")
 
 
+def _remedy(path: Path) -> str:
+    """Return how an operator replaces an invalid file of a KeyStore."""
+    return {
+        "trusted": f"Run `checkpointd keys remove {path.stem}`, then trust that peer again.",
+        "cluster": "Restart the agent, which rewrites it.",
+    }.get(path.parent.name, _RENEW)
+
+
 def _read(path: Path) -> tuple[bytes, bytes | None]:
     """Read a file's public key and, if there is one, its secret key.
 
@@ -281,7 +289,7 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
         with open(fd, "rb") as file:
             status = os.fstat(fd)
             if not stat.S_ISREG(status.st_mode):
-                raise KeyFileError(f"{path} is not a regular file. Remove it.")
+                raise KeyFileError(f"{path} is not a regular file. {_remedy(path)}")
             data = file.read(_FILE_MAX + 1)
     except OSError as error:
         raise KeyFileError(f"Cannot read {path}: {error.strerror}. Check its owner and permissions.") from error
@@ -299,10 +307,10 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
                     keys.clear()
                     break
     if "public" not in keys:
-        raise KeyFileError(f"{path} is not a checkpointd key file. Restore it or remove it.")
+        raise KeyFileError(f"{path} is not a checkpointd key file. {_remedy(path)}")
     if "secret" in keys and status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
         raise KeyFileError(
-            f"Other users can read the secret key in {path}. Remove the file to generate a new pair. If the key cannot "
+            f"Other users can read the secret key in {path}. {_remedy(path)} If the key cannot "
             f"have been read, run `chmod 600 {path}` instead."
         )
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):

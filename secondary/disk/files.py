@@ -26,6 +26,8 @@ from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from checkpointd.native.extents import Runs
     from checkpointd.wire.frames import BytesLike
 
@@ -275,13 +277,21 @@ def make_journal(path: Path, area: int) -> None:
 
     Its space is preallocated, so that a full disk is detected before there is a replica.
     """
-    if path.exists():
-        return
+    if not path.exists():
+        write_journal(path, area, ())
+
+
+def write_journal(path: Path, area: int, content: Iterable[tuple[int, bytes]]) -> None:
+    """Atomically and durably store a journal that has this data at these offsets. Raises OSError."""
     make_directory(path.parent)
     temporary = path.with_name(path.name + ".new")
     fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         os.posix_fallocate(fd, 0, AREAS + 2 * -(-area // BLOCK) * BLOCK)
+        with open(fd, "wb", closefd=False) as file:
+            for offset, data in content:
+                file.seek(offset)
+                file.write(data)
         os.fsync(fd)
     except OSError:
         temporary.unlink()

@@ -21,6 +21,7 @@ from checkpointd.block.write_set import WriteSet
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, make_journal, open_exclusively
+from checkpointd.secondary.disk.journal_resize import resize_journal
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.store import (
     RESYNC_BUFFER,
@@ -372,6 +373,7 @@ class GuestDisks:
             self.close()
             self._disks, self._paths = info.disks, paths
         if reopen and info.disks:
+            self._resize_journal()
             store = self._store = self._open(info, paths, untouched=untouched, booted=booted)
             try:
                 self._log_mismatch(info.name, store.mismatch)
@@ -707,6 +709,17 @@ class GuestDisks:
                         "space on its storage."
                     ) from error
         store.resize(sizes)
+
+    def _resize_journal(self) -> None:
+        """Apply a changed --disk-journal. An error is only logged, because the old size still protects the guest."""
+        try:
+            resize_journal(self._journal, self._area, self.calls)
+        except OSError as error:
+            log.warning(
+                "Cannot apply --disk-journal to %s: %s. It keeps its size. To retry, restart the secondary.",
+                self._journal,
+                error.strerror,
+            )
 
     def _open(self, info: DomainInfo, paths: Mapping[str, Path], *, untouched: bool, booted: bool = False) -> DiskStore:
         """Open journal and volumes. Raises StateError."""

@@ -126,7 +126,7 @@ class Agent(Closing):
         if keys.public.decode() != host.key:
             raise KeyFileError(
                 f"The key in {self._keys.directory} is not the one with which {host.name} has joined the cluster. "
-                f"Restore it, or run `checkpointd cluster remove {host.name}` on another host and join again."
+                f"Run `checkpointd cluster remove {host.name}` on another host and join again."
             )
         fast: dict[str, Callable[..., Any]] = {"report": self._report, "wake": self._wake}
         slow = Requests(options, local, lambda: self._cache.state).handlers()

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
-from checkpointd.cluster.membership import CLIENT_FILES, Membership
+from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError, Membership, directory_of
 from checkpointd.cluster.schema import Desired, Host, Identity
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
 from checkpointd.ha import permits
@@ -70,11 +70,15 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
     """Make this host a member, or update its entry, URLs and certificates. Return sentences for the operator. Raises
     a CheckpointdError, and then nothing was changed.
     """
-    earlier = Membership.load(state_dir)
+    try:
+        earlier = Membership.load(state_dir)
+        has_joined = earlier is not None
+    except CorruptMembershipError:  # its key still identifies the host's entry in etcd
+        earlier, has_joined = None, True
     name = check_name(request.name or (earlier.name if earlier else default_name()))
     if earlier and name != earlier.name:
         raise UsageError(f"This host is a member as {earlier.name}. To rename it, run `checkpointd cluster leave`.")
-    certificates = request.certificates or (earlier.directory if earlier else None)
+    certificates = request.certificates or (directory_of(state_dir) if has_joined else None)
     files = _read_certificates(certificates) if any(url.startswith("https:") for url in request.endpoints) else {}
     patience, timeout = store.COMMAND_PATIENCE * timeout_factor, etcd.TIMEOUT * timeout_factor
     with EtcdClient(request.endpoints, certificates, patience=patience, timeout=timeout) as client:
@@ -91,7 +95,10 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
                 raise EtcdError(problem)
             state = store.decode_state(snapshot.values)
             key = KeyStore(state_dir / "keys").own().public.decode("ascii")
-            host = _entry(request, name, key, state.hosts.get(host_id(key)))
+            old = state.hosts.get(host_id(key))
+            if old and has_joined:
+                name = old.name
+            host = _entry(request, name, key, old)
             _require_unique(host, state)
             if _publish(client, snapshot, host):
                 break
@@ -105,7 +112,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
         except StateError:
             if host.id not in state.hosts:
                 store.write(client, snapshot.cluster_id, (), [etcd.delete(store.host_key(host.id))])
-            if not earlier:
+            if not has_joined:
                 shutil.rmtree(membership.directory, ignore_errors=True)
             raise
     count = len({*state.hosts, host.id})

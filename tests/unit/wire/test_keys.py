@@ -7,6 +7,7 @@ import os
 import resource
 import stat
 import threading
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
@@ -239,6 +240,45 @@ def test_keys_command_shows_trusts_lists_and_removes(tmp_path: Path, capsys: pyt
     assert KeyStore(tmp_path / "keys").trusted() == {"standby": shown}
     with pytest.raises(KeyFileError, match="40 characters"):
         run(tmp_path, "trust", "third", str(tmp_path / "absent"))
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda path: path.write_text(""),
+        lambda path: path.write_text(path.read_text().partition("secret")[0]),
+        lambda path: path.chmod(0o644),
+        lambda path: (path.unlink(), os.mkfifo(path)),  # type: ignore[func-returns-value]  # two steps
+    ],
+)
+def test_keys_renew_replaces_an_unusable_pair(tmp_path: Path, damage: Callable[[Path], object]) -> None:
+    store, peer = KeyStore(tmp_path / "keys"), new_public()
+    old = store.own()
+    store.trust("peer", peer)
+    damage(store.directory / "own.key")
+    with pytest.raises(KeyFileError, match="`checkpointd keys renew`"):
+        store.own()
+    assert run(tmp_path, "renew") == 0
+    assert (store.own() != old, store.trusted()) == (True, {"peer": peer})
+
+
+def test_keys_renew_replaces_a_valid_pair_only_with_force(tmp_path: Path) -> None:
+    store = KeyStore(tmp_path / "keys")
+    old = store.own()
+    with pytest.raises(KeyFileError, match="--force"):
+        run(tmp_path, "renew")
+    assert store.own() == old
+    assert run(tmp_path, "renew", "--force") == 0
+    assert store.own() != old
+
+
+def test_damaged_key_of_a_peer_names_the_command_that_removes_it(store: KeyStore) -> None:
+    store.trust("peer", new_public())
+    (store.directory / "trusted/peer.key").write_text("")
+    with pytest.raises(KeyFileError, match="`checkpointd keys remove peer`"):
+        store.trusted()
+    store.remove("peer")
+    assert store.trusted() == {}
 
 
 def test_is_loopback_accepts_only_loopback_addresses() -> None:

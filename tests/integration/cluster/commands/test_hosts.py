@@ -114,6 +114,15 @@ def test_join_with_bad_input_changes_nothing(site: Site, options: list[str], adv
     assert not (site.directory / "gamma/cluster").exists()
 
 
+@pytest.mark.parametrize("content", [b"", b"{}", b"[1]", b"\xff\0"])
+def test_join_repairs_a_corrupt_membership(site: Site, content: bytes) -> None:
+    before = site.values(), Membership.require(site.directory / "beta")
+    (site.directory / "beta/cluster/membership.json").write_bytes(content)
+    assert "checkpointd cluster join" in site.run("beta", "leave")[1]
+    assert site.run("beta", "join", "--etcd", site.server.endpoints)[0] == 0
+    assert (site.values(), Membership.require(site.directory / "beta")) == before
+
+
 def test_join_that_cannot_store_membership_withdraws_entry(site: Site) -> None:
     (site.directory / "gamma").mkdir(mode=0o700)
     (site.directory / "gamma/cluster").touch()

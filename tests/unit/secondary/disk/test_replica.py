@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import stat
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -9,12 +11,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block.superblock import EpochId
+from checkpointd.block.superblock import AREAS, EpochId, journal_of
 from checkpointd.block.write_set import WriteSet
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError
 from checkpointd.secondary.disk.records import UnchangedRegion
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import CheckpointdError
@@ -44,12 +47,12 @@ class Host:
             (directory / disk).write_bytes(b"?" * SIZE)
         self.disks = self.process()
 
-    def process(self) -> GuestDisks:
+    def process(self, area: int = AREA) -> GuestDisks:
         """Return the disks as a new process of the secondary opens them."""
         return GuestDisks(
             UUID,
             self.directory,
-            AREA,
+            area,
             self.budget,
             lambda info: {d: self.directory / d for d in info.disks},
             undo_limit=self.undo_limit,
@@ -420,3 +423,57 @@ def test_load_stored_state_reports_epoch_of_earlier_process(host: Host) -> None:
     assert status is not None
     assert (status.state, status.epoch) == ("consistent", 2)
     assert (status.time or 0) > 0
+
+
+def journal_only(host: Host, monkeypatch: pytest.MonkeyPatch, last: int, length: int = 512) -> None:
+    """Close the disks while epoch `last`, which writes `length` bytes, is in the journal and not on the volume."""
+    host.full_sync()
+    for number in range(2, last):
+        host.epoch(number, written(0, 0, b"o" * 512, number))
+        host.disks.sync()
+    host.epoch(last, written(0, 0, b"x" * length, last))
+    with monkeypatch.context() as patch:
+        patch.setattr(DiskStore, "_write_volumes", Mock(side_effect=DiskFailedError("power failure")))
+        assert not host.disks.sync()
+    host.disks.close()
+
+
+def reopen_with(host: Host, area: int, last: int) -> int:
+    """Begin a session in a new process, check that it recovers epoch `last`, and return the journal's area."""
+    host.disks.close()
+    host.disks = host.process(area)
+    host.disks.begin(INFO, 1, 10)
+    assert (host.disks.synced, host.xvda()) == (EpochId(1, last), b"x" * 512)
+    return (journal_of(host.directory, UUID).stat().st_size - AREAS) // 2
+
+
+@pytest.mark.parametrize("last", [2, 3], ids=["one-area", "other-area"])
+@pytest.mark.parametrize("area", [AREA // 2, 3 * AREA])
+def test_journal_resize_keeps_its_batch(host: Host, monkeypatch: pytest.MonkeyPatch, area: int, last: int) -> None:
+    journal_only(host, monkeypatch, last)
+    assert reopen_with(host, area, last) == area
+
+
+@pytest.mark.parametrize(("batch", "overlay_log"), [(AREA // 2, 0), (512, AREA // 2)])
+def test_journal_does_not_shrink_below_stored_writes(
+    host: Host, monkeypatch: pytest.MonkeyPatch, batch: int, overlay_log: int
+) -> None:
+    journal_only(host, monkeypatch, 2, batch)
+    os.truncate(journal_of(host.directory, UUID).with_suffix(".overlay"), overlay_log)
+    assert reopen_with(host, AREA // 2, 2) == AREA
+
+
+@pytest.mark.parametrize("call", ["posix_fallocate", "fsync", "replace"])
+def test_journal_resize_after_a_crash_is_repeated(host: Host, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    journal_only(host, monkeypatch, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, Mock(side_effect=SystemExit))
+        with pytest.raises(SystemExit):
+            reopen_with(host, 2 * AREA, 2)
+    assert reopen_with(host, 2 * AREA, 2) == 2 * AREA
+
+
+def test_journal_without_free_space_keeps_its_size(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    journal_only(host, monkeypatch, 2)
+    monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    assert reopen_with(host, 2 * AREA, 2) == AREA
