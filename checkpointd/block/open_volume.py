@@ -1,7 +1,7 @@
 """Identifies a volume that is in use by the open file or device.
 
 A path is resolved once, when the volume is opened. After a rename, a new symbolic link or a mount it names another
-volume, which lacks all later writes.
+volume, from which all later writes are missing.
 """
 
 from __future__ import annotations

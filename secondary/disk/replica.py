@@ -655,8 +655,8 @@ class GuestDisks:
         last = EpochId(self._term, max(self._epoch, store.committed.number))
         if ended and self._regions.missing_bytes:
             log.error(
-                "%s (%s): the guest has ended with %d bytes of its disks out of sync. The disks on this host lack its "
-                "last writes. Start the guest on its primary's host, and protect it again.",
+                "%s (%s): the guest has ended with %d bytes of its disks out of sync. Its last writes are missing on "
+                "this host. Start the guest on its primary's host, and protect it again.",
                 self._name,
                 self._uuid,
                 self._regions.missing_bytes,
