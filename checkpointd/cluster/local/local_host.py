@@ -28,6 +28,7 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
+from checkpointd.cluster.schema import Desired
 from checkpointd.daemon import options, paths, registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
@@ -184,7 +185,10 @@ class LocalHost:
             for uuid in uuids:
                 domain = _UNKNOWN if domains is None else domains.get(uuid, _NO_DOMAIN)
                 report = self._guest_report(uuid, domain, daemons.engine(uuid), daemons.replica(uuid))
-                if not (report.stored or (uuid in state.guests and report != GuestReport())):
+                known = state.guests.get(uuid)
+                # An owner that has lost its record has no trace of the guest, and must still report that problem.
+                owns = known and known.record.owner == self._host.id and known.spec.desired is not Desired.UNMANAGED
+                if not (report.stored or owns or (known and report != GuestReport())):
                     continue
                 if daemons.is_secondary_unresponsive:
                     report = replace(report, replica=ReplicaReport(state=ReplicaState.UNRESPONSIVE))

@@ -18,7 +18,7 @@ from checkpointd.cluster.local.local_host import LocalHost
 from checkpointd.cluster.local.services import SECONDARY, stop_secondary
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
-from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
+from checkpointd.cluster.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.daemon import registry
 from checkpointd.demo.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
@@ -358,3 +358,12 @@ def test_describe_guest_finds_and_checks_it(site: Site) -> None:
     toolstack.pause(info)
     with pytest.raises(UnsupportedGuestError, match="state: The guest is paused"):
         site.a.local.describe_guest("web")
+
+
+@pytest.mark.parametrize("desired", list(Desired))
+def test_observe_without_record_or_domain_reports_a_managed_guest_on_its_owner(site: Site, desired: Desired) -> None:
+    """Otherwise `status` lacks the reason why the owner does not boot the guest."""
+    guest = Guest(replace(site.spec, desired=desired), ClusterRecord(5, site.b.id, None, Cause.BOOT))
+    state = ClusterState(guests={UUID: guest})
+    assert (UUID in site.b.local.observe(state).guests) == (desired is not Desired.UNMANAGED)
+    assert UUID not in site.c.local.observe(state).guests
