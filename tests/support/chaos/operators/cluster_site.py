@@ -107,5 +107,15 @@ class ClusterSite(Site):
             if "`checkpointd discard" in refusal:
                 self.discard(self.other(keep) if "there first" in refusal else keep)
                 self.force(keep, "failover")
-        elif "`checkpointd discard" in status or "--overwrite`" in status:
+        elif "`checkpointd discard" in status:
             self.discard(self.other(keep))
+        elif "--overwrite`" in status and f"{self.other(keep).name}/{self.guest.uuid}.disk" in status:
+            self._overwrite(self.other(keep))
+
+    def _overwrite(self, host: Machine) -> None:
+        """Run `protect --overwrite`, the cluster's `discard` for a volume of unknown origin."""
+        self.audit()
+        before = self.keys(host)
+        if not self.call(host, "protect", self.guest.name, "--standby", host.name, "--overwrite", "--no-wait")[0]:
+            self.ledger.discarded(host.name, before)
+            self.counts["`protect --overwrite` accepted"] += 1

@@ -6,6 +6,7 @@ import re
 import signal
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.units import SECOND
 from checkpointd.util.errors import SplitBrainError
 from tests.support.chaos.operators.deployment import NAMESPACE
 from tests.support.chaos.operators.site import PEER_TIMEOUT, PRIMARY, SETTLE, START_TIMEOUT, WITH_REPLICA, Site, wait
@@ -92,12 +93,17 @@ class PairSite(Site):
             self.discard(peer)
         return f"the primary on {host.name} has exited with code {primary.code}"
 
+    def _has_replica(self, host: Machine) -> bool:
+        replica = self.replica(host)
+        abandoned = replica.get("state") == "syncing" and (replica["last_heartbeat_age_ns"] or 0) > 2 * SECOND
+        return replica.get("state") in WITH_REPLICA and not abandoned
+
     def _revive(self) -> str:
         for host in self.machines:
             self.end(host, PRIMARY, signal.SIGKILL)  # it waits for a guest that has exited
 
         def failing_over() -> list[Machine]:
-            return [host for host in self.machines if self.replica(host).get("state") in WITH_REPLICA]
+            return [host for host in self.machines if self._has_replica(host)]
 
         wait(lambda: self.running() or not failing_over(), SETTLE if self.ambiguity else START_TIMEOUT / 2)
         if self.running() or not all(host.on for host in self.machines):
