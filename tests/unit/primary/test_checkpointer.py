@@ -14,6 +14,7 @@ from checkpointd.primary.disk.scrub import Findings, Region
 from checkpointd.primary.machine import events as e
 from checkpointd.util.errors import SplitBrainError, StateError
 from checkpointd.util.problem import Problem
+from checkpointd.wire.frames import RESYNC_ENTRY, Kind
 from tests.support.fakes.disks import FakeDisks, records
 
 if TYPE_CHECKING:
@@ -72,8 +73,10 @@ def test_checkpoint_includes_disk_writes_with_or_without_output(disks: FakeDisks
     staged, _, checkpointer = staged_with(disks, output_closed)
     assert isinstance(staged, e.Staged)
     assert staged.closed == (output_closed[0] if output_closed else None)
-    assert records([frame.payload for frame in checkpointer.frames(0)]) == [(0, 0, b"x" * 4096)]
-    assert staged.writes == 4096 + 32
+    assert records([frame.payload for frame in checkpointer.frames(0) if frame.kind is Kind.WRITES]) == [
+        (0, 0, b"x" * 4096)
+    ]
+    assert staged.writes == 4096 + 32 + RESYNC_ENTRY.size
 
 
 def test_checkpoint_with_write_log_overflow_is_undone(disks: FakeDisks) -> None:

@@ -408,6 +408,8 @@ def stale_replies(model: Model) -> None:
     model.engine_reads()
     model.engine_reads()
     model.part_arrives()
+    model.precopy_part()  # a region counts as resynced once a part lists it
+    model.part_arrives()
     if not model.disk_capture.to_copy:
         model.pause()
         model.part_arrives()
