@@ -202,7 +202,16 @@ class MemberStatus:
         return cls(cluster, host, pair, bool(guests))
 
     @property
+    def split_brains(self) -> list[str]:
+        """A note for each guest of the cluster whose copy on this host has diverged. It may be protected elsewhere."""
+        managed = {guest.uuid for guest in self.cluster.guests}
+        locked = (guest for guest in self.host.locked_guests if guest.uuid in managed)
+        return [f"{each.name}, on this host: {each.problem}" for each in locked if each.problem.code == "split-brain"]
+
+    @property
     def protected(self) -> bool:
+        if self.split_brains:
+            return False
         pair = self.pair
         return self.cluster.protected and not pair.blocked_guests and (not pair.daemons or pair.healthy)
 
@@ -216,6 +225,7 @@ class MemberStatus:
             lines += ["", *table(HEADS, rows, WIDTH)] if rows else []
             lines += colo_status.tables(found.values())
             lines += [line for status in found.values() for note in _role_notes(status) for line in wrapped(note)]
+        lines += [line for note in self.split_brains for line in wrapped(note)]
         if not self.pair.empty:
             lines += ["", "Outside the cluster, on this host:", *page(self.pair, now)]
         return lines
