@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 import threading
+from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from checkpointd.cluster.local.local_host import _Daemons
+from checkpointd.cluster.reports import ReplicaReport, ReplicaState
 from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.machine import SecondaryState
@@ -176,6 +179,37 @@ def test_error_in_commit_leaves_no_replica_to_promote(guest: Guest, path: str) -
     guest.send_epoch()
     guest.end_quarantine()
     assert (guest.secondary.domain()["state"], guest.secondary.domain()["committed_epoch"]) == ("waiting", None)
+
+
+def test_jobs_behind_a_failed_job_are_skipped(guest: Guest) -> None:
+    ran: list[bool] = []
+
+    def submit() -> None:
+        guest.driver._replica_jobs.submit(bug, bug)
+        guest.driver._replica_jobs.submit(lambda: ran.append(True), bug)
+
+    guest.service._server.post(submit)
+    guest.end_quarantine()
+    assert not ran
+
+
+def test_kept_replica_makes_the_agent_wait_until_it_is_discarded(guest: Guest) -> None:
+    def report() -> ReplicaReport | None:
+        replicas = {each.uuid: each for each in guest.service.status().domains}
+        return _Daemons(primaries={}, is_secondary_unresponsive=False, replicas=replicas).replica(INFO.uuid)
+
+    def discarded() -> bool:
+        with suppress(OwnershipError):  # the volumes are not closed yet
+            guest.service.release(INFO.uuid, "discard", replica=True)
+            return True
+        return False
+
+    guest.plant("_fencer.probe")
+    guest.engine.close()
+    guest.secondary.wait_state(SecondaryState.QUARANTINED)
+    assert report() == ReplicaReport(state=ReplicaState.UNRESPONSIVE)
+    until(discarded, "the discard")
+    assert report() is None
 
 
 def test_kept_replica_is_not_released_and_is_replaced_when_its_primary_returns(guest: Guest) -> None:

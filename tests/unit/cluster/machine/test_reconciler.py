@@ -252,6 +252,12 @@ def test_new_owner_does_not_boot_while_its_secondary_may_be_starting_the_guest(r
     assert first_action(current) == (a.StoreIntent(UUID, 7), r.PROCESS_LIMIT)
 
 
+def test_new_owner_does_not_boot_while_its_secondary_has_quarantined_the_replica() -> None:
+    current = view(WON, host=B, domain=DomainState.ABSENT, replica=ReplicaReport(state=ReplicaState.UNRESPONSIVE))
+    assert current.local.secondary_ready
+    assert first_action(current) == (a.StoreIntent(UUID, 7), r.PROCESS_LIMIT)
+
+
 def test_former_owner_keeps_its_domain_while_the_owner_cannot_run_the_guest() -> None:
     current, stored = view(WON, domain=DomainState.PAUSED, held=True), StoredRecord(B.id, WON)
     assert Reconciler().step(with_peer(current, B, stored=stored, restored=True), 0) == []
