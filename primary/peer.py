@@ -167,7 +167,8 @@ class SecondaryPeer:
             self._watched = self._watch(message.secondary)
         if self._part_bytes > message.epoch_limit_bytes:
             # Not e.RefusedReceived: the secondary has accepted the session, and may have a replica.
-            return e.Unprotectable(problems.receive_buffer_too_small(message.epoch_limit_bytes, self._part_bytes))
+            problem = problems.receive_buffer_too_small(message.epoch_limit_bytes, self._part_bytes)
+            return e.Unprotectable(problem, accepted=True)
         return e.HelloAcked(
             same_process=same,
             has_image=message.has_image,

@@ -231,6 +231,7 @@ class Unprotectable(PrimaryEvent):
 
     problem: Problem
     exit_code: int = ProtectionLostError.exit_code
+    accepted: bool = False  # the secondary has just accepted the session, and waits for it until INVALIDATE
 
 
 @dataclass(frozen=True, slots=True)

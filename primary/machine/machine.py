@@ -298,9 +298,8 @@ class PrimaryMachine:
                 self._on_peer_exit_checked(event)
             case e.GuestEnded(reason):
                 self._on_guest_ended(reason)
-            case e.Unprotectable(problem, exit_code):
-                if self.state is not PrimaryState.STOPPING:
-                    self._abort(problem, exit_code)
+            case e.Unprotectable(problem, exit_code, accepted) if self.state is not PrimaryState.STOPPING:
+                self._abort(problem, exit_code, in_session=accepted)
             case e.StopRequested(resize):
                 self._resize |= resize
                 self._stop(problems.STOP_REQUESTED, ExitStatus(0, problems.STOPPED))
@@ -751,15 +750,15 @@ class PrimaryMachine:
 
     # ------------------------------------------------------------ shutdown
 
-    def _abort(self, cause: Problem, exit_code: int = ProtectionLostError.exit_code) -> None:
+    def _abort(self, cause: Problem, exit_code: int = ProtectionLostError.exit_code, in_session: bool = False) -> None:
         """Stop, because the guest can no longer be protected."""
         problem = problems.protection_aborted(cause)
         self._emit(e.Alarm(problem))
-        self._stop(cause, ExitStatus(exit_code, problem))
+        self._stop(cause, ExitStatus(exit_code, problem), in_session=in_session)
 
-    def _stop(self, reason: Problem, status: ExitStatus) -> None:
-        """Stop, and leave the guest running unprotected."""
-        if self._no_replica_exists():
+    def _stop(self, reason: Problem, status: ExitStatus, *, in_session: bool = False) -> None:
+        """Stop, and leave the guest running unprotected. `in_session`: notify the secondary even without a replica."""
+        if self._no_replica_exists() and not in_session:
             self._exit(status)
         elif self.state is not PrimaryState.STOPPING:
             self._start_shutdown(e.SendInvalidate(reason), reason, status)
