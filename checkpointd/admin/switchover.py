@@ -9,6 +9,7 @@ import shlex
 import socket
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.admin import daemons
@@ -22,8 +23,6 @@ from checkpointd.util.errors import DaemonError, NoSuchDomainError, OwnershipErr
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from checkpointd.daemon.registry import DaemonEntry
 
 POLL: Final = 0.02  # s between two queries; a switchover of a small guest takes a few times as long
@@ -54,7 +53,13 @@ def _status(primary: DaemonEntry) -> PrimaryStatus:
     raise OwnershipError(str(status.switchover_problem or problems.switchover_failed(_ENGINE_REPLACED)))
 
 
-def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None) -> str:
+def state_dir_of(run_dir: Path, guest: str) -> Path | None:
+    """Return the state directory of the guest's primary on this host, if any. Raises as daemons.find() does."""
+    found = daemons.find(run_dir, PrimaryStatus, guest)
+    return Path(found[0].state_dir) if found else None
+
+
+def switchover(run_dir: Path, guest: str, to: str | None) -> str:
     """Move a guest of a pair to its secondary's host, and return the text for the operator. `to`: the expected host.
 
     Raises NoSuchDomainError and UsageError before anything is changed, OwnershipError if the guest stays on this host,
@@ -67,7 +72,7 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None) -> st
             "when `checkpointd status` shows the guest as protected."
         )
     primary, status = found
-    peer = status.peer or ""
+    peer, state_dir = status.peer or "", Path(primary.state_dir)
     if to is not None and not _is_same_host(to, peer):
         raise UsageError(
             f"The secondary of {status.name} is {peer}, not {to}. Nothing was changed. Omit --to, or protect the guest "

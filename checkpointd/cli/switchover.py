@@ -35,11 +35,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    if not Membership.load(args.state_dir):  # the daemons may have been started with another --state-dir
+        args.state_dir = switchover.state_dir_of(args.run_dir, args.guest) or args.state_dir
     if Membership.load(args.state_dir) and not _is_in_pair(args.state_dir, args.guest):
         with cluster_commands.operations(args) as operations:
             operations.switchover(args.guest, args.to)
     else:
-        print(switchover.switchover(args.run_dir, args.state_dir, args.guest, args.to))
+        print(switchover.switchover(args.run_dir, args.guest, args.to))
     return 0
 
 

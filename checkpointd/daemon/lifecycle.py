@@ -74,4 +74,9 @@ def serve(
         break
     commands = {**commands, "metrics": metrics}
     socket = stack.enter_context(ControlServer(options.run_dir, f"{role}-{ident}", commands)).path
-    stack.enter_context(Registration(options.run_dir, role, ident, domid=domid, http=url, control_socket=str(socket)))
+    state_dir = str(options.state_dir.absolute())
+    stack.enter_context(
+        Registration(
+            options.run_dir, role, ident, domid=domid, http=url, control_socket=str(socket), state_dir=state_dir
+        )
+    )

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import pwd
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
@@ -34,18 +34,27 @@ class DaemonEntry:
     domid: int | None  # the guest's domain ID; only for a primary
     http: str | None  # the base URL of its metrics, unless HTTP is disabled
     control_socket: str  # the path of the Unix socket that accepts commands
+    state_dir: str = field(default="", kw_only=True)  # the absolute path of its state directory
 
 
 class Registration(Closing):
     """Registers this process until close()."""
 
     def __init__(
-        self, run_dir: Path, role: str, ident: str, *, domid: int | None, http: str | None, control_socket: str
+        self,
+        run_dir: Path,
+        role: str,
+        ident: str,
+        *,
+        domid: int | None,
+        http: str | None,
+        control_socket: str,
+        state_dir: str = "",
     ) -> None:
         pid = os.getpid()
         started = start_time(pid)
         assert started is not None
-        self.entry = DaemonEntry(role, ident, pid, started, domid, http, control_socket)
+        self.entry = DaemonEntry(role, ident, pid, started, domid, http, control_socket, state_dir=state_dir)
         directory = paths.private(paths.private(run_dir) / "daemons")
         self.path = directory / f"{role}-{ident}.json"
         temporary = directory / f".{role}-{ident}.{pid}"

@@ -46,7 +46,8 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             if turn == 1:
                 assert source.command("switchover", NAME, "--to", "192.0.2.1")[0] == UsageError.exit_code
                 assert target.command("switchover", NAME)[0] == NoSuchDomainError.exit_code
-            code, output = source.command("switchover", NAME, "--to", "localhost")
+            other_directory = ("--state-dir", str(tmp_path / "unused")) if turn == 1 else ()
+            code, output = source.command("switchover", NAME, "--to", "localhost", *other_directory)
             assert (code, primary.wait()) == (0, 0)
             assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)  # the log is complete only at exit
             assert "(paused for " in output
