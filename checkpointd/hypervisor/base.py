@@ -380,8 +380,8 @@ class Hypervisor(Protocol):
         ...
 
     def check_can_restore(self, config: str) -> Problem | None:
-        """Check that this host can start the guest, as far as possible without a replica. `config`: libxl's JSON for a
-        Xen guest. Takes about a second; may block on file systems.
+        """Check that this host can start the guest, as far as possible without a replica. `config`: see
+        DomainInfo.restore_config. Takes about a second; may block on file systems.
         """
         ...
 

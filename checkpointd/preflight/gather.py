@@ -250,13 +250,12 @@ def _with_peer(
     info = facts.domain.info if isinstance(facts.domain, DomainFacts) else None
     check = CheckRequest(NIL_UUID, "", boot_id())
     if info:
-        config = str(info.config.get("xl", ""))
         volumes = str(info.config.get("volumes", ""))
         check = replace(
             check,
             uuid=info.uuid,
             name=info.name,
-            config=config,
+            config=info.restore_config,
             domain=identity_of(info),
             volumes=volumes,
             disks=dict(info.disks),

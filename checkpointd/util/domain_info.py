@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated, Final, TypeAlias
 
+from checkpointd.util import codec
 from checkpointd.util.codec import PRINTABLE, Count, FreeText, Length, Positive, Range, Require, serializable
 from checkpointd.util.problem import Problem
 
@@ -109,6 +110,13 @@ class DomainInfo:
     config: _Settings = field(default_factory=dict)
     # The size in bytes of each replicated disk, by its name, such as xvda. Write records refer to a disk by its index.
     disks: DiskSizes = field(default_factory=dict)
+
+    @property
+    def restore_config(self) -> str:
+        """The argument of Hypervisor.check_can_restore(), in JSON: libxl's configuration, or all of this description
+        for an embedded guest.
+        """
+        return codec.dumps(self).decode() if self.hypervisor == "embedded" else str(self.config.get("xl", ""))
 
     @property
     def max_pages(self) -> int:

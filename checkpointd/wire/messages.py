@@ -268,7 +268,7 @@ class CheckRequest:
     uuid: Annotated[str, Length(36, 36), PRINTABLE]
     name: DomainName
     boot_id: _ShortText  # of the sender's host; see HostIdentity
-    config: Setting = ""  # the toolstack's description of a Xen guest
+    config: Setting = ""  # DomainInfo.restore_config
     domain: _DomainIdentity = ""  # identity_of() the guest's domain; "": there is no guest
     volumes: Setting = ""  # the backend's description of a Xen guest's replicated volumes; "": it has none
     disks: DiskSizes = field(default_factory=dict)  # as in DomainInfo

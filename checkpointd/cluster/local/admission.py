@@ -75,7 +75,7 @@ def prepare(
     """Check that this host could start a guest from a replica, and provide its volumes. After a refusal, nothing has
     changed. Takes about a second, and longer if it creates volumes.
     """
-    records, config = hypervisor.records(secondary.state_dir), str(info.config.get("xl", ""))
+    records, config = hypervisor.records(secondary.state_dir), info.restore_config
     try:
         # The guest's last known domain may have been on this host.
         elsewhere = replace(info, host=HostIdentity("", 0, 0))

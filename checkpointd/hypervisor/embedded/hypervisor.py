@@ -11,7 +11,14 @@ from checkpointd.block import open_volume
 from checkpointd.daemon import paths
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import PAGE_SIZE, DomainState, EndReason, LocalGuest, NoCompleteCheckpointError
+from checkpointd.hypervisor.base import (
+    PAGE_SIZE,
+    DomainInfo,
+    DomainState,
+    EndReason,
+    LocalGuest,
+    NoCompleteCheckpointError,
+)
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.embedded import incoming, toolstack, volume
 from checkpointd.hypervisor.embedded.boot import BootConfig
@@ -26,6 +33,7 @@ from checkpointd.hypervisor.embedded.domain_dir import (
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
+from checkpointd.util import codec
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
@@ -38,7 +46,7 @@ if TYPE_CHECKING:
     from checkpointd.block.overlay import DiskOverlay
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
+    from checkpointd.hypervisor.base import ReplicaView
     from checkpointd.hypervisor.embedded.domain_dir import LastDomain
 
 QUERY_TIMEOUT = 0.5  # s for all hosts to report their guests' states; one normally takes a millisecond
@@ -119,7 +127,7 @@ class EmbeddedRestorer:
         """Check that a host process can start, and that there is enough memory for the replica's zero pages, which are
         allocated when the guest writes to them.
         """
-        if problem := self._hypervisor.check_can_restore(""):
+        if problem := self._hypervisor.check_can_restore(info.restore_config):
             return problem
         more, free = info.ram_pages * PAGE_SIZE - in_memory, available_memory()
         if in_memory and more > free:
@@ -305,9 +313,12 @@ class EmbeddedHypervisor:
         """Do nothing: any host can be the secondary for embedded guests."""
 
     def check_can_restore(self, config: str) -> Problem | None:
-        """Check that a host process can start. Callers that arrive during a check share the next one, so that a
-        secondary with many guests does not start a process for each.
+        """Bind the guest's address, and start a scratch guest. Callers that arrive during such a start share the next
+        one, so that a secondary with many guests does not start a process for each.
         """
+        with suppress(codec.CodecError):  # there is no guest, or one of another hypervisor, which is reported as such
+            if problem := incoming.check_can_bind(codec.loads(DomainInfo, config.encode()), self.namespace):
+                return problem
         requested = time.monotonic()
         with self._check_lock:
             if self._checked_at < requested:

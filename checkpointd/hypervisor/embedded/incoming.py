@@ -14,22 +14,25 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+import tempfile
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
+from uuid import uuid4
 
 from checkpointd.daemon import paths
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
-from checkpointd.hypervisor.embedded.domain_dir import DomainDir
-from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, GuestHost, HostConfig
+from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
+from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, OUTPUT_LIMIT, GuestHost, HostConfig, bind
 from checkpointd.hypervisor.embedded.records import GuestContext
-from checkpointd.util import codec
+from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.problem import Problem
+from checkpointd.util.proc import identify, is_alive, is_this_boot
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
@@ -43,6 +46,8 @@ START_TIMEOUT = BIND_TIMEOUT + 10.0
 # Codecs to preload. Python loads them on first use, and its library may have been removed by the time of a failover.
 CODECS = ("ascii", "idna")
 START_CHECK_TIMEOUT = 20.0  # s, as for xl; starting an interpreter and loading all modules takes a third of a second
+BIND_CHECK_TIMEOUT = 0.5  # s; a concurrent check has the address for an instant
+SCRATCH_PAGES = 16  # the smallest guest
 
 
 def _command(config: Message) -> tuple[str, ...]:
@@ -50,9 +55,32 @@ def _command(config: Message) -> tuple[str, ...]:
     return module_command("checkpointd.hypervisor.embedded.incoming", json.dumps(config))
 
 
+def check_can_bind(info: DomainInfo, namespace: Path) -> Problem | None:
+    """Bind the guest's address as its start would. If a domain of this guest may have the port, take any other."""
+    address = str(info.config.get("address", ""))
+    if _may_share_network(info) or any(each.uuid == info.uuid for each in read_domains(namespace)):
+        address = f"{address.rpartition(':')[0]}:0"
+    try:
+        bind(address, BIND_CHECK_TIMEOUT).close()
+    except (HypervisorError, OSError) as error:
+        return Problem(
+            "requirements-missing",
+            f"The guest could not bind {info.config.get('address')} after a failover: {error.__cause__ or error}.",
+            "Make that address available on the secondary's host, or start the guest with `--listen 0.0.0.0:PORT`.",
+        )
+    return None
+
+
+def _may_share_network(info: DomainInfo) -> bool:
+    with suppress(OSError):  # it has just exited, or belongs to another user
+        if is_alive(info.host):
+            return Path(f"/proc/{info.host.pid}/ns/net").samefile("/proc/self/ns/net")
+    return is_this_boot(info.host.boot_id)
+
+
 def check_can_start(namespace: Path) -> Problem | None:
-    """Check that a guest could be started in this namespace. Runs a process that loads all modules of a guest host,
-    writes a file in the namespace's directory, and exits.
+    """Check that a guest could be started in this namespace. Runs a process that starts a scratch guest below the
+    namespace's directory, with the calls of a promotion, and exits.
     """
     try:
         done = subprocess.run(
@@ -232,12 +260,17 @@ def run_promoted(host: GuestHost, build: HostConfig, channel: socket.socket, *, 
 
 
 def _run_check(namespace: Path) -> int:
+    failpoints.arm("")  # they are meant for the real guest
+    memory_fd = os.memfd_create("checkpointd-scratch", os.MFD_CLOEXEC)
+    os.truncate(memory_fd, SCRATCH_PAGES * PAGE_SIZE)
+    config: dict[str, str | int] = {"program": "dirty:1@1", "address": "0.0.0.0:0", "output_limit": OUTPUT_LIMIT}
+    info = DomainInfo(str(uuid4()), 1, "scratch", SCRATCH_PAGES, SCRATCH_PAGES, "embedded", identify(), config)
     try:
-        file = paths.private(namespace) / f"check-{os.getpid()}"
-        try:
-            file.write_bytes(bytes(PAGE_SIZE))
-        finally:
-            file.unlink(missing_ok=True)
+        with tempfile.TemporaryDirectory(prefix="check-", dir=paths.private(namespace)) as scratch:
+            domain_dir = _claim(Path(scratch), info.domid)
+            with closing(GuestHost(domain_dir, HostConfig(info, memory_fd, scratch))) as host:
+                host.boot()
+                host.start(paused=True)
     except (CheckpointdError, OSError) as error:
         sys.stderr.write(f"{error}\n")
         return 1
