@@ -22,10 +22,14 @@ class Budget:
     """
 
     def __init__(self, limit: int) -> None:
-        self.limit = limit
         # Only for Reservation:
         self.pool = _Pool(limit)
         self.reservations: set[Reservation] = set()  # made through this object, and not released
+
+    @property
+    def limit(self) -> int:
+        """In bytes, for all accounts together."""
+        return self.pool.limit
 
     @property
     def used(self) -> int:
