@@ -776,6 +776,7 @@ class SecondaryService:
             self._quarantined[uuid] = quarantine = Quarantine(uuid, driver, cause, self._server, self._records)
         if driver:
             driver.disconnect()
+        log.error("%s: The guest is quarantined. %s See `checkpointd runbook quarantined`.", uuid, cause.message)
         states = driver.machine.state if driver else SecondaryState.WAITING, SecondaryState.QUARANTINED
         change = history.StateChange(
             "secondary", quarantine.name, uuid, *states, str(cause), time.time(), True, cause.code
