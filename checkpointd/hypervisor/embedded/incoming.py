@@ -75,7 +75,7 @@ def _may_share_network(info: DomainInfo) -> bool:
     with suppress(OSError):  # it has just exited, or belongs to another user
         if is_alive(info.host):
             return Path(f"/proc/{info.host.pid}/ns/net").samefile("/proc/self/ns/net")
-    return is_this_boot(info.host.boot_id)
+    return not info.host.boot_id or is_this_boot(info.host.boot_id)  # a cluster's spec names no host
 
 
 def check_can_start(namespace: Path) -> Problem | None:

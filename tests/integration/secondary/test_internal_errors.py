@@ -224,7 +224,7 @@ def test_kept_replica_is_not_released_and_is_replaced_when_its_primary_returns(g
 
 
 @pytest.mark.parametrize("step", [ev.StoreTerm, ev.StartGuest, ev.ClearFailoverRecord])
-def test_fenced_primary_is_never_told_that_there_is_no_replica(
+def test_fenced_primary_gets_no_reply_that_releases_its_output(
     guest: Guest, monkeypatch: pytest.MonkeyPatch, step: type
 ) -> None:
     fail_at_instruction(monkeypatch, step, executed=False)

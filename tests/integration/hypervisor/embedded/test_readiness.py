@@ -31,7 +31,7 @@ def check(directory: Path, address: str, host: HostIdentity = ELSEWHERE) -> Prob
 
 @pytest.mark.parametrize("address", ["203.0.113.77:47004", "[2001:db8::1]:47004"])
 @pytest.mark.parametrize("same_machine", [False, True])
-def test_address_that_this_host_lacks_is_reported(tmp_path: Path, address: str, same_machine: bool) -> None:
+def test_address_missing_on_this_host_is_reported(tmp_path: Path, address: str, same_machine: bool) -> None:
     assert address.rpartition(":")[0] in str(check(tmp_path, address, identify() if same_machine else ELSEWHERE))
 
 
@@ -41,6 +41,7 @@ def test_port_in_use_is_reported_unless_the_guest_shares_this_network(tmp_path: 
         address = f"127.0.0.1:{holder.getsockname()[1]}"
         assert "in use" in str(check(tmp_path, address))
         assert check(tmp_path, address, identify()) is None
+        assert check(tmp_path, address, HostIdentity("", 0, 0)) is None
     assert not list((tmp_path / "embedded" / "secondary").iterdir())
 
 
