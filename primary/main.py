@@ -279,6 +279,7 @@ def _protect(
     to have no replica; None: one may exist.
     """
     from checkpointd.daemon.metrics import PrimaryMetrics
+    from checkpointd.primary.disk.content import read_content
     from checkpointd.primary.machine import PrimaryState
     from checkpointd.primary.service import PrimaryService
     from checkpointd.wire.bulk_client import BulkLink
@@ -331,6 +332,7 @@ def _protect(
             options,
             domain,
             volumes=opened,
+            read_content=partial(read_content, records, domain, opened),
             term=record.term,
             first_epoch=epochs.first,
             replicated=replicated,
@@ -367,6 +369,10 @@ def _protect(
 
         service.on_progress = on_progress
         status = _run_engine(stack, options, info, service, metrics, stop, changed)
+        if info.disks and not (service.disks_accepted or status.replicated or status.split_brain or standby):
+            # A new secondary has received nothing. It has no record of the guest, and would object to the next boot.
+            with suppress(StateError):
+                records.update(info.uuid, lambda old: replace(old, peer=before.peer))
         if status.switched_over:
             _destroy_obsolete(hypervisor, domain)
         return status

@@ -46,6 +46,7 @@ class SecondaryPeer:
         stats: PrimaryStats,
         synced: Callable[[int], None],
         on_checksums: Callable[[messages.RegionsReply], object],
+        on_content_request: Callable[[messages.ContentRequest], object] = lambda request: None,
         on_colo_report: Callable[[messages.ColoReport], object] = lambda report: None,
         generations: tuple[str, ...] = (),
         managed: bool = False,
@@ -54,8 +55,8 @@ class SecondaryPeer:
         """`part_bytes`: the most memory that one part takes on the secondary. `watch` returns a Fence that detects the
         exit of the secondary's process. `introduce` is called with each session's number before its first message.
         `synced` is called with each epoch that is durable on the secondary's disks, `on_checksums` with each reply
-        about disk regions, and `on_colo_report` with each report about the secondary VM.
-        `generations`, `managed`, `colo`: see Hello.
+        about disk regions, `on_content_request` with each request to read the volumes, and `on_colo_report` with each
+        report about the secondary VM. `generations`, `managed`, `colo`: see Hello.
         """
         self._domain = domain
         self._term = term
@@ -65,11 +66,13 @@ class SecondaryPeer:
         self._stats = stats
         self._synced = synced
         self._on_checksums = on_checksums
+        self._on_content_request = on_content_request
         self._on_colo_report = on_colo_report
         self._generations = generations
         self._managed = managed
         self._colo = colo
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
+        self.disks_accepted = False  # one of them has described the secondary's volumes
         self._process: HostIdentity | None = None  # the process that accepted the last session
         self._watched: Fence | None = None  # detects its exit
         # Used only by receive(): the session in which the secondary last reported a committed epoch, and its last
@@ -152,6 +155,8 @@ class SecondaryPeer:
                 return e.ReplicaDropped() if received.replica_dropped else None
             case messages.RegionsReply():
                 self._on_checksums(received.message)
+            case messages.ContentRequest():
+                self._on_content_request(received.message)
             case messages.ColoReport():
                 self._on_colo_report(received.message)
             case messages.Committed(epoch, commit_ns):
@@ -160,6 +165,7 @@ class SecondaryPeer:
 
     def _on_hello_ack(self, message: messages.HelloAck) -> e.PrimaryEvent:
         self.hello_ack = message
+        self.disks_accepted |= message.disks is not None
         same = self._process == message.secondary
         if not same:
             self.close()

@@ -26,6 +26,7 @@ from checkpointd.primary.colo.driver import ColoDriver
 from checkpointd.primary.colo.problems import VM_LOST
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
+from checkpointd.primary.disk.content import ContentResponder
 from checkpointd.primary.disk.monitor import VolumePathMonitor
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
     from checkpointd.block.io_stall import Stall
     from checkpointd.block.open_volume import OpenVolume
+    from checkpointd.block.tracking.evidence import ContentReport, Extents
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.ha.fencing.base import Fence
@@ -90,6 +92,7 @@ class PrimaryService:
         domain: Domain,
         *,
         volumes: Mapping[str, OpenVolume],
+        read_content: Callable[[Extents], Mapping[str, ContentReport]],
         term: int,
         first_epoch: int,
         replicated: bool,
@@ -112,6 +115,7 @@ class PrimaryService:
         `control` creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the
         bulk link, and `mirror` the mirror link of a session and term. `handed_over`: see Ownership. `store_handover`
         stores a new value of it durably, or raises StateError. `store_split_brain` does so for Ownership.diverged().
+        `read_content`: see ContentResponder.
         """
         self._options = options
         self._domain = domain
@@ -126,10 +130,11 @@ class PrimaryService:
         info, disks = domain.info, domain.disks
         self._comparer: RegionComparer | None = None
         self._paths: VolumePathMonitor | None = None
-        disk_capture = None
+        disk_capture = content = None
         if disks:
             thread = DiskThread(self._events.put)
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
+            content = ContentResponder(read_content, thread.submit, lambda reply: self._control.send(reply))
             self._comparer = RegionComparer(disks, lambda request: self._control.send(request), thread)
             disk_capture = DiskCapture(
                 disks, options.checkpoint_buffers, self._comparer, thread.submit, options.resync_rate
@@ -157,6 +162,7 @@ class PrimaryService:
             stats=self._stats,
             synced=lambda epoch: self._checkpointer.synced(epoch),
             on_checksums=self._on_checksums,
+            on_content_request=content.respond if content else lambda request: None,
             on_colo_report=self._on_colo_report,
             generations=generations,
             managed=managed,
@@ -242,6 +248,11 @@ class PrimaryService:
             raise OwnershipError(f"Nothing was changed. {problems.not_protected(machine.state)}")
         self._switchover_requested = True
         self._events.put(e.SwitchoverRequested())
+
+    @property
+    def disks_accepted(self) -> bool:
+        """Whether the secondary has opened its volumes for any session of this engine."""
+        return self._peer.disks_accepted
 
     def standalone(self, guest: str) -> int:
         """Apply the operator's confirmation that the secondary's host is powered off. run() returns, and another engine

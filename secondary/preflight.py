@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import checkpointd
 from checkpointd.block.superblock import journal_of
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.ha import arbiter
+from checkpointd.ha import arbiter, containment
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import Lineage
@@ -126,13 +126,13 @@ def _check_overwrite(
 ) -> Problem | None:
     """Check that a session could overwrite this host's copy of the guest."""
     source = Lineage(check.generations, check.domain)
-    if facts.lineage and (relation := arbiter.ancestry(facts.lineage, source)) is not arbiter.Ancestry.ANCESTOR:
-        return arbiter.split_brain(check.name, relation, "its memory")
+    if facts.lineage and (reason := containment.compare_memory(facts.lineage, source)):
+        return arbiter.split_brain(check.name, reason, "its memory")
     host = HostIdentity(check.boot_id, 0, 0)
     info = DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, {"xl": check.config or "{}"}, check.disks)
     records = hypervisor.records(options.state_dir)
     try:
-        OverwriteCheck(records, hypervisor, check.uuid).check(info, source, facts.open_volumes)
+        OverwriteCheck(records, hypervisor, check.uuid).check(info, source, facts.disks)
     except SplitBrainError as error:
         return Problem(arbiter.RefusalCode.SPLIT_BRAIN, str(error))
     except CheckpointdError as error:

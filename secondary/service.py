@@ -22,9 +22,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from checkpointd.daemon import history
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.crash_report import CrashReport
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
-from checkpointd.ha import arbiter, permits
+from checkpointd.ha import arbiter, containment, permits
+from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Lineage, Ownership
@@ -55,12 +57,13 @@ from checkpointd.wire.frames import FrameError
 from checkpointd.wire.server import ReplicationServer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from checkpointd.daemon.config import SecondaryOptions
     from checkpointd.daemon.crash_report import EventTrace
     from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import SecondaryMetrics
+    from checkpointd.ha.containment import VolumeProbe
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
@@ -77,6 +80,7 @@ log = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
 MAX_DOMAINS = 1024  # no real host has memory for so many replicas; this bounds a trusted peer that invents UUIDs
+MAX_START_CHECKS = 32  # threads for one guest; each device of a domain may send a request, and hung storage keeps it
 TICK_NS = 50_000_000
 MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 # ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
@@ -120,6 +124,7 @@ class SecondaryService:
         self._backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)  # by UUID
         self._internal_errors: dict[str, Problem] = {}  # the last one, by UUID
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
+        self._start_checks: list[tuple[str, BackgroundCall]] = []  # each with its guest's UUID
         self._stopping = False
         self._stop_requested_ns = 0
         self._releasing = False  # release() waits for the server thread, which must not exit meanwhile
@@ -492,29 +497,51 @@ class SecondaryService:
         self._preflight.respond(peer, header, check, guest_here=guest_here, facts=facts)
 
     def _on_start_request(self, peer: Peer, header: Header, request: messages.StartRequest) -> None:
-        """Answer the start gate of the guest's other host. Without a reply, that gate stays closed."""
+        """Answer the start gate of the guest's other host. Another thread reads the volumes, which may hang."""
+        uuid, driver = request.uuid, self._drivers.get(request.uuid)
+        if request.content is None:
+            self._answer_start(peer, header, request, ())
+            return
+        check = OverwriteCheck(self._records, self._hypervisor, uuid)
+        disks = driver.replica_facts(request.domain).disks if driver else None
+
+        def answer(volumes: Sequence[VolumeProbe]) -> None:
+            with self._isolating(uuid):
+                self._answer_start(peer, header, request, volumes)
+
+        def probe() -> None:
+            self._server.post(partial(answer, check.probe_for_boot(disks)))
+
+        self._start_checks = [each for each in self._start_checks if each[1].running]
+        if sum(guest == uuid for guest, _ in self._start_checks) < MAX_START_CHECKS:
+            self._start_checks.append((uuid, call := BackgroundCall("start-check")))
+            call.start(probe)
+
+    def _answer_start(
+        self, peer: Peer, header: Header, request: messages.StartRequest, volumes: Sequence[VolumeProbe]
+    ) -> None:
+        respond = partial(self._server.send, peer, session=header.session, term=header.term)
         running = self._runs_other_domain(request.uuid, request.domain)
         try:
             record = self._records.load(request.uuid)
         except StateError as error:
-            log.error(
-                "%s: Cannot answer the other host's request to start the guest, so it is not started there. %s",
-                request.uuid,
-                error,
-            )
+            log.error("%s: Objecting to a start of the guest on its other host. %s", request.uuid, error)
+            respond(messages.StartReply(arbiter.unreadable_record(request.uuid, term=request.cluster_term)))
             return
+        source = Lineage(request.generations, request.domain)
+        comparison = containment.compare(record, volumes, source, request.content or {})
         driver = self._follow(record)
         refusal = arbiter.objection(
             record,
-            Lineage(request.generations, request.domain),
+            comparison,
             running=running is not False,
             replica=driver.may_promote if driver else self._has_quarantined_replica(request.uuid),
             term=request.cluster_term,
         )
         if driver and refusal is None and admits(record, peer.key.decode(), request.cluster_term):
             driver.handle(ev.BootPermitted(request.cluster_term))
-        reply = messages.StartReply(refusal)
-        send = partial(self._server.send, peer, reply, session=header.session, term=header.term)
+        extents = containment.extents_of(volumes) if refusal and refusal.code == RefusalCode.NOT_COMPARED else {}
+        send = partial(respond, messages.StartReply(refusal, extents))
         if request.discarded and driver is not None and record.conflict:
             driver.store_conflict(None, send)
         else:

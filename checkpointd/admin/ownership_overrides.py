@@ -1,4 +1,5 @@
-"""An operator's changes to an ownership record: `failover --force`, `standalone --force`, `discard`, `disk assign`.
+"""An operator's changes to an ownership record: `failover --force`, `standalone --force`, `discard`, `disk accept`
+and `disk assign`.
 
 These functions work on the state directory. The commands send what needs a running daemon to that daemon.
 """
@@ -13,11 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.block.tracking.evidence import Integrity
 from checkpointd.daemon.history import utc
 from checkpointd.ha import arbiter, permits, start_gate
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Side, VolumeContent, VolumeRecord
-from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.store import DamagedRecordError, OwnershipStore
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.main import lock_guest
 from checkpointd.secondary.disk.recovery import recover
@@ -25,10 +27,12 @@ from checkpointd.secondary.disk.store import DiskError, DiskFailedError
 from checkpointd.util import selector
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import OwnershipError, UsageError, VolumeError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
 
+    from checkpointd.ha.containment import VolumeProbe
     from checkpointd.ha.ownership import Ownership
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
@@ -87,14 +91,21 @@ class StoredGuest:
 def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[StoredGuest], bool]) -> StoredGuest:
     """Return the record of a guest, by UUID or name. Embedded guests may have one in several namespaces; without
     `namespace` the one that `prefer` accepts is taken. Raises UsageError if there is none, or more than one.
+
+    A damaged record that is specified by its UUID is replaced by one with an unknown owner.
     """
-    found = [
-        StoredGuest(records, record)
-        for records in OwnershipStore.all_in(state_dir)
-        if namespace in (None, records.namespace)
-        for record in records.records()
-        if selector.matches(guest, record)
-    ]
+    found, damaged = [], None
+    for records in OwnershipStore.all_in(state_dir):
+        for uuid in records.uuids() if namespace in (None, records.namespace) else ():
+            if uuid == guest:
+                records.replace_damaged(uuid)
+            try:
+                if selector.matches(guest, record := records.load(uuid)):
+                    found.append(StoredGuest(records, record))
+            except DamagedRecordError as error:
+                damaged = error
+    if damaged and not found:
+        raise damaged
     if not found:
         raise UsageError(
             f"{state_dir} has no ownership record of {guest}. See `checkpointd status`, or pass --state-dir."
@@ -127,8 +138,8 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         f"To start the guest from whatever the volumes contain, run `checkpointd discard {guest.quoted}`, then "
         f"`checkpointd standalone {guest.quoted} --force`."
     )
-    for probe in start_gate.probe_running(paths):
-        if arbiter.is_changed(record, probe):
+    for probe in start_gate.probe_paths(paths):
+        if arbiter.integrity_of(record, probe) is Integrity.MODIFIED:
             raise VolumeError(
                 f"{probe.path} is not the volume that holds the replica of {guest.quoted}. Nothing was changed. Put "
                 f"the right volume back. {otherwise}"
@@ -190,29 +201,27 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     with ExitStack() as stack:
         if running:
             stack.enter_context(lock_guest(records.state_dir, running[1]))
-        report = _query_peer(guest, identity_of(running[1]) if running else "")
-        volumes = start_gate.probe_stopped(records, record) if not running else []
-        changed = {probe.disk: probe.path for probe in volumes if arbiter.is_changed(record, probe)}
-        inherit = bool(record.generations) and not changed  # a restored or discarded record has none
+        opened = stack.enter_context(running[0].open_volumes(running[1])) if running else {}
+        sources = {disk: volume.source for disk, volume in opened.items()}
+        objection = _query_peer(guest, sources, identity_of(running[1]) if running else "")
+        report = _report_of(record, objection)
+        volumes = start_gate.probe_open(record, opened) if running else start_gate.probe_stopped(records, record)
+        doubt = _doubt(record, volumes, objection)
 
         def overridden(current: Ownership) -> Ownership:
             _require_same(current, record)
-            present = (
-                VolumeRecord(each.path, each.identity, VolumeContent.GUEST, each.disk)
-                for each in volumes
-                if each.identity
-            )
-            return current.with_volumes(present).standalone(current.term + OVERRIDE_TERM_STEP, inherit=inherit)
+            current = current.accepted() if doubt and not running else current
+            return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=not doubt)
 
         if record.handed_over:
             report.unverified.append(NOT_RUN_SINCE_HANDOVER)
             if running:  # its output stays blocked until the record has changed
                 running[0].resume(running[1])
         permits.update(records, run_dir, record.uuid, overridden)
-        for disk in changed:  # only now: until the record has changed, the fingerprint must keep the gate closed
-            ChangeLog(records.host_dir, record.uuid, disk).remove()
         if running:
             running[0].unblock_output(running[1])
+        elif doubt:
+            _remove_change_logs(guest)
     if running:
         report.data = "that of the running guest"
         report.result = f"{guest.quoted} continues here, unprotected. Start `checkpointd primary` for it again"
@@ -220,37 +229,60 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         started = f", where it was last started at {utc(record.since)}" if record.since else ""
         report.data = f"the disks as the guest left them on this host{started}. Writes on any other host are missing"
         report.result = f"This host now owns {guest.quoted}. Start it here, for example with `xl create`"
-    if not inherit:
-        paths = ", ".join(changed.values())
-        cause = f"{paths} was replaced or modified" if changed else "the record does not describe them"
-        report.unverified.append(f"that the disks here are current or consistent: {cause}")
+    if doubt:
+        report.unverified.append(f"that the disks here are current or consistent: {doubt}")
     return report
 
 
-def _query_peer(guest: StoredGuest, domain: str) -> OverrideReport:
-    """Query the guest's secondary, and return what that has verified. Raises OwnershipError if it objects."""
+def _doubt(record: Ownership, volumes: Sequence[VolumeProbe], objection: Problem | None) -> str:
+    """Return why the volumes may not have what the record's generations describe; "": they have."""
+    if not record.generations:
+        return "the record does not describe them"
+    for probe in volumes:
+        match arbiter.integrity_of(record, probe):
+            case Integrity.MODIFIED:
+                return f"{probe.path} was replaced or modified"
+            case Integrity.UNKNOWN:
+                return f"{probe.path} cannot be verified"
+    return "they lack writes of the replica" if objection and objection.code == RefusalCode.VOLUME_CHANGED else ""
+
+
+def _query_peer(guest: StoredGuest, disks: Mapping[str, Path], domain: str) -> Problem | None:
+    """Return the result of start_gate.query_peer(). Raises OwnershipError if the peer runs or may resume it."""
     peer = guest.record.peer
     if peer is None or not peer.port:
-        return OverrideReport(
-            unverified=[peer_is_off(peer.host if peer else None), "anything there: no secondary is known to query"]
-        )
-    objection = start_gate.query_peer(guest.records, guest.record, domain=domain)
+        return Problem(RefusalCode.PEER_UNREACHABLE, "no secondary is known to query")
+    objection = start_gate.query_peer(guest.records, guest.record, disks, domain=domain)
+    if objection and objection.code in (RefusalCode.RUNNING, RefusalCode.REPLICA):
+        raise OwnershipError(f"Nothing was changed, because of the copy on {peer.host}. {objection}")
+    return objection
+
+
+def _report_of(record: Ownership, objection: Problem | None) -> OverrideReport:
+    """Return what the reply of the guest's secondary has verified."""
+    peer = record.peer.host if record.peer else None
     if objection is None:
         return OverrideReport(
-            verified=[f"{peer.host} does not run the guest, and has neither a replica nor newer disks of it"]
+            verified=[f"{peer} does not run the guest, and has neither a replica nor newer disks of it"]
         )
+    detail = objection.message.removesuffix(".")
     if objection.code == RefusalCode.PEER_UNREACHABLE:
-        unknown = f"whether the secondary has failed over: {objection.message.removesuffix('.')}"
-        return OverrideReport(unverified=[unknown, peer_is_off(peer.host)])
-    if objection.code in (RefusalCode.RUNNING, RefusalCode.REPLICA):
-        raise OwnershipError(f"Nothing was changed, because of the copy on {peer.host}. {objection}")
-    has = "has" if objection.code == RefusalCode.STALE else "may have"  # unrelated histories do not show which is newer
+        return OverrideReport(unverified=[f"whether the secondary has failed over: {detail}", peer_is_off(peer)])
+    if objection.code in (RefusalCode.PEER_UNKNOWN, RefusalCode.PEER_UNVERIFIED):
+        return OverrideReport(unverified=[f"whether {peer} has WRITES THAT ARE MISSING HERE: {detail}"])
+    # Unrelated histories do not show which is newer.
+    has = "has" if objection.code in (RefusalCode.STALE, RefusalCode.VOLUME_CHANGED) else "may have"
     return OverrideReport(
         verified=[
-            f"{peer.host} does not run the guest",
-            f"{peer.host} {has} WRITES THAT ARE MISSING HERE. This is a split brain: `checkpointd discard` resolves it",
+            f"{peer} does not run the guest",
+            f"{peer} {has} WRITES THAT ARE MISSING HERE. This is a split brain: `checkpointd discard` resolves it",
         ]
     )
+
+
+def _remove_change_logs(guest: StoredGuest) -> None:
+    for volume in guest.record.volumes:
+        ChangeLog(guest.records.host_dir, guest.record.uuid, volume.disk).remove()
 
 
 def _require_same(current: Ownership, before: Ownership) -> None:
@@ -288,15 +320,42 @@ def discard(guest: StoredGuest) -> None:
     def discarded(current: Ownership) -> Ownership:
         if current.generations != guest.record.generations:  # the operator has seen the losses of these
             _require_same(current, guest.record)
-        for volume in current.volumes:  # it may have changed unnoticed, so the resync must compare all regions
-            ChangeLog(guest.records.host_dir, current.uuid, volume.disk).remove()
         # An owner's record would count in `cluster recover`. Without one, the agent adopts the record in etcd.
         stored = current.cluster
         return (current.unmanaged() if stored and (stored.is_owner or stored.has_claim) else current).discarded()
 
     record = guest.records.update(guest.record.uuid, discarded)
     if record.peer is not None and record.peer.port:
-        start_gate.query_peer(guest.records, record, discarded=True)  # ends the alert there
+        start_gate.query_peer(guest.records, record, {}, discarded=True)  # ends the alert there
+
+
+# -------------------------------------------------------------------- disk accept
+
+
+def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
+    """Raise OwnershipError unless the guest is off, and only the content of its volumes may keep it from booting."""
+    record = guest.record
+    if running := guest.running(run_dir):
+        raise OwnershipError(
+            f"{guest.quoted} is running on this host as domain {running[1].domid}. Nothing was changed. Shut it down "
+            "first."
+        )
+    refusal = start_gate.check(guest.records, record, arbiter.StartAttempt(""), run_dir)
+    if refusal and refusal.code not in (RefusalCode.VOLUME_CHANGED, RefusalCode.PEER_UNVERIFIED):
+        raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
+
+
+def accept(guest: StoredGuest) -> None:
+    """Let a guest boot from its volumes as they are, after require_acceptable(). No volume is written to, and every
+    other copy is kept until it is discarded. Raises OwnershipError and StateError.
+    """
+
+    def accepted(current: Ownership) -> Ownership:
+        _require_same(current, guest.record)
+        return current.accepted()
+
+    guest.records.update(guest.record.uuid, accepted)
+    _remove_change_logs(guest)
 
 
 # -------------------------------------------------------------------- disk assign

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 BLOCK: Final = 4096  # bytes; no disk has larger sectors, so block-aligned data can be written with direct I/O
 SLOTS: Final = 2
 AREAS: Final = SLOTS * BLOCK  # bytes; the offset of the journal's first area, after the slots
-_MAGIC: Final = b"checkpointd volumes 6"  # changes with the format; a slot with another magic is invalid
+_MAGIC: Final = b"checkpointd volumes 7"  # changes with the format; a slot with another magic is invalid
 
 # Stored in the order of the names, whichever order the guest's configuration has.
 _DiskSizes: TypeAlias = Annotated[

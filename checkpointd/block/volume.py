@@ -1,4 +1,4 @@
-"""Inspects a volume without changing it: its identity, whether it is blank, and whether it is in use."""
+"""Inspects a volume without changing its data: its identity and label, and whether it is blank or in use."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ BLANK_SPAN: Final = 16 << 20
 _CHUNK: Final = 1 << 20  # bytes in one read; larger reads are no faster
 # Files in a block device's sysfs directory that name it across reboots, best first (Documentation/ABI/*/sysfs-block).
 _NAMES: Final = ("dm/uuid", "md/uuid", "wwid", "device/wwid", "serial", "device/serial", "dm/name")
+_LABEL: Final = "user.checkpointd.guest"  # an extended attribute
 ROOT: Final = Path("/")
 
 
@@ -56,6 +57,23 @@ def _attribute(path: Path) -> str:
         return path.read_text(encoding="utf-8", errors="replace").strip()
     except OSError:
         return ""
+
+
+def label_of(path: Path) -> str:
+    """Return the UUID of the guest that last used a raw file; "": none, or the volume cannot have a label."""
+    try:
+        return os.getxattr(path, _LABEL).decode("ascii", "replace")
+    except OSError:
+        return ""
+
+
+def set_label(path: Path, uuid: str) -> None:
+    """Store a guest's UUID with a raw file, where it outlasts the loss of the state directory. Does nothing for a block
+    device, or on a file system without extended attributes.
+    """
+    if label_of(path) != uuid:  # otherwise the file's change time would advance
+        with suppress(OSError):
+            os.setxattr(path, _LABEL, uuid.encode())
 
 
 def is_blank(path: Path) -> bool:

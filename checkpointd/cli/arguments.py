@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import UUID
@@ -60,6 +62,20 @@ def add_override(parser: argparse.ArgumentParser, force: str = "") -> None:
     )
     add_run_dir(parser)
     add_state_dir(parser)
+
+
+def add_yes(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation on a terminal")
+
+
+def confirm(args: argparse.Namespace, name: str, otherwise: str) -> None:
+    """On a terminal and without --yes, have the operator type a guest's name. Raises UsageError with `otherwise`."""
+    if args.yes or not sys.stdin.isatty():
+        return
+    with suppress(EOFError):
+        if input(f"Type {name} to confirm: ").strip() == name:
+            return
+    raise UsageError(f"Not confirmed. {otherwise}. Repeat the command, and type the name exactly.")
 
 
 def require_force(args: argparse.Namespace) -> None:

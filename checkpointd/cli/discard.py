@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
 from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
 from checkpointd.daemon.agent_wake import wake_agent
-from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
     import argparse
@@ -24,7 +22,7 @@ unchanged, and `checkpointd standalone GUEST --force` makes them bootable again.
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_override(parser)
-    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation on a terminal")
+    arguments.add_yes(parser)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -33,10 +31,7 @@ def run(args: argparse.Namespace) -> int:
     print(f"Discarding {quoted} on this host loses:", *(plan.losses or ["no data"]), sep="\n  ", flush=True)
     if plan.may_be_only_copy:
         print("This host owns the guest, and no split brain is known: THIS MAY BE ITS ONLY CURRENT COPY.", flush=True)
-    if sys.stdin.isatty() and not args.yes and _prompt(f"Type {name} to confirm: ") != name:
-        raise UsageError(
-            "Not confirmed. Nothing was discarded. To discard the copy, repeat the command and type the name exactly."
-        )
+    arguments.confirm(args, name, "Nothing was discarded")
     plan.execute()
     wake_agent(args.run_dir)  # `cluster recover` uses its report
     if stored := plan.guest.record.cluster:
@@ -45,10 +40,3 @@ def run(args: argparse.Namespace) -> int:
         then = f"To protect it again, run `checkpointd primary {quoted}` on the other host."
     print(f"Discarded {quoted} on this host. {then}")
     return 0
-
-
-def _prompt(text: str) -> str:
-    try:
-        return input(text).strip()
-    except EOFError:
-        return ""

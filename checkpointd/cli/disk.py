@@ -20,6 +20,9 @@ Manage the volumes that hold the disks of guests on this host.
       On the secondary's host: allow the secondary to keep the guest's replica on these volumes, named as in the guest's
       configuration. It writes to no other volume, and overwrites an assigned one only if it is blank, or after
       `checkpointd discard`. Embedded guests need no assignment.
+  checkpointd disk accept GUEST
+      On the guest's host, while it is off: let it boot from its volumes as they are, after you have restored, mounted
+      or checked one. The other host's copy is kept, and the guest stays unprotected, until `checkpointd discard` there.
   checkpointd disk resize GUEST
       On the guest's host: grow the running guest's disks to the size of their volumes, and protect it again.
   checkpointd disk freeze GUEST [--timeout 30] -- COMMAND...
@@ -44,6 +47,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ):
         added.add_argument("guest", help="the guest's UUID, or its name if this host already has a record of it")
         added.add_argument("volume", nargs="+", type=Path, help="a block device or raw file")
+    text = "let a stopped guest boot from volumes that were restored or modified"
+    accept = actions.add_parser("accept", help=text, description=text)
+    arguments.add_override(accept)
+    arguments.add_yes(accept)
     action("resize", "grow a running guest's disks to the size of their volumes").add_argument("guest", help=GUEST)
     freeze = action("freeze", "keep a replica's volumes at one epoch while a command takes a snapshot")
     freeze.add_argument("guest", help=GUEST)
@@ -63,6 +70,8 @@ def run(args: argparse.Namespace) -> int:
         return disk_online.freeze(args.run_dir, args.guest, args.program, round(args.timeout * 1e9))
     if args.action == "list":
         _list(args.state_dir)
+    elif args.action == "accept":
+        _accept(args)
     elif args.action in ("assign", "unassign"):
         _assign(args)
     else:
@@ -88,6 +97,29 @@ def _list(state_dir: Path) -> None:
                 print(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
             if refusal := arbiter.may_start(record, arbiter.StartAttempt(""), None):
                 print(f"  {refusal}")
+
+
+def _accept(args: argparse.Namespace) -> None:
+    from checkpointd.admin import ownership_overrides  # imported late, because the hotplug scripts must start quickly
+    from checkpointd.daemon.agent_wake import wake_agent
+
+    guest = ownership_overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: not guest.is_standby)
+    ownership_overrides.require_acceptable(guest, args.run_dir)
+    print(
+        f"{guest.quoted} will boot from its volumes as they are. It loses every write that is not on them, also "
+        "acknowledged ones:",
+        *(volume.path for volume in guest.record.volumes),
+        sep="\n  ",
+        flush=True,
+    )
+    arguments.confirm(args, guest.record.display_name, "Nothing was changed")
+    ownership_overrides.accept(guest)
+    wake_agent(args.run_dir)
+    peer = guest.record.peer.host if guest.record.peer else "any other host"
+    print(
+        f"Accepted. The copy on {peer} is unchanged. Start the guest and check its data. To protect it again, run "
+        f"`checkpointd discard {guest.quoted}` there, which destroys that copy."
+    )
 
 
 def _assign(args: argparse.Namespace) -> None:

@@ -1,18 +1,19 @@
 """Decides from the ownership record which host may start a guest, and which copy may be overwritten. Pure.
 
 A wrong permission runs a guest twice or destroys its only current copy. A wrong refusal costs an operator one command.
-So every uncertain case is refused. Terms and epoch numbers never decide: they repeat once a state directory is lost.
+So every uncertain case is refused. containment.py compares the two hosts' copies.
 """
 
 from __future__ import annotations
 
 import shlex
 from dataclasses import dataclass
-from enum import Enum, StrEnum, auto
-from typing import TYPE_CHECKING
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
 
-from checkpointd.ha.ownership import TRACKED, Lineage, Side, VolumeContent, origin_of
-from checkpointd.util.domain_info import GENERATIONS_MAX
+from checkpointd.block.tracking.evidence import Integrity
+from checkpointd.ha.containment import Comparison, Reason, Verdict, VolumeProbe
+from checkpointd.ha.ownership import TRACKED, Side
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -27,8 +28,12 @@ class RefusalCode(StrEnum):
     NOT_OWNER = "not-owner"  # the peer has the current disks
     RESTORED = "restored"  # the record may be out of date
     VOLUME_CHANGED = "volume-changed"  # a volume was replaced or overwritten
+    VOLUME_UNVERIFIED = "volume-unverified"  # a volume's change log is missing or damaged
     MIGRATION = "migration"  # a live migration would leave the disks behind
     PEER_UNREACHABLE = "peer-unreachable"  # the peer may have failed over
+    PEER_UNVERIFIED = "peer-unverified"  # the peer's record is an ancestor, but the volumes cannot be compared
+    PEER_UNKNOWN = "peer-unknown"  # the peer has lost its record, so it may have run the guest
+    NOT_COMPARED = "not-compared"  # the peer needs checksums of the volumes here
     REPLICA = "replica"  # a replica of the guest's memory exists, and may be started
     RUNNING = "running"  # the guest runs on the peer
     STALE = "stale"  # the peer's disks descend from these
@@ -38,42 +43,19 @@ class RefusalCode(StrEnum):
     LATER_TERM = "later-term"  # the standby has adopted a record that this host has not
 
 
-class Ancestry(Enum):
-    """The relation of one copy of a guest to another."""
-
-    ANCESTOR = auto()  # the other copy contains every acknowledged write of this one
-    DESCENDANT = auto()
-    DIVERGED = auto()  # both were written to after a common generation
-    UNRELATED = auto()  # no common generation: a clone, a lost record, or a forced start from an old replica
+# Replies that are no evidence for or against a start. This host's own record then has to rule a failover out.
+INCONCLUSIVE: Final = (RefusalCode.PEER_UNREACHABLE, RefusalCode.PEER_UNVERIFIED)
 
 
-def ancestry(target: Lineage, source: Lineage) -> Ancestry:
-    """Return the relation of `target` to `source`. A replica of a domain is its ancestor, even if that domain's host
-    has lost its record.
+def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
+    """Return whether a volume has what the record's generations describe for its disk. They describe nothing of a disk
+    that is being added, so any volume that is not another disk's is intact.
     """
-    ours, theirs = target.generations, source.generations
-    if ours == theirs or (ours and ours[-1] in theirs) or (target.domain and target.domain == source.domain):
-        return Ancestry.ANCESTOR
-    if theirs and theirs[-1] in ours:
-        return Ancestry.DESCENDANT
-    return Ancestry.DIVERGED if set(ours) & set(theirs) else Ancestry.UNRELATED
-
-
-@dataclass(frozen=True, slots=True)
-class VolumeProbe:
-    """The current state of a volume."""
-
-    disk: str  # the guest's name for it
-    path: str
-    identity: str  # "": it does not exist
-    blank: bool = False
-    modified: bool = False  # its content is not what was last written to it through checkpointd
-
-
-def is_changed(record: Ownership, probe: VolumeProbe) -> bool:
-    """Return whether a volume of the guest was replaced or overwritten, so that the record does not describe it."""
-    known = record.volume(probe.path)
-    return known is not None and (known.identity != probe.identity or probe.modified)
+    tracked = {(each.disk, each.identity) for each in record.volumes if each.content in TRACKED}
+    if (probe.disk, probe.identity) in tracked:
+        return probe.evidence.integrity
+    replaces = any(probe.disk == disk or probe.identity == identity for disk, identity in tracked)
+    return Integrity.MODIFIED if replaces else Integrity.INTACT
 
 
 # -------------------------------------------------------------------- starting a guest
@@ -125,15 +107,9 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
             "guest is not started.",
             f"Start it on its owner, or run {override} to start it from the disks here.",
         )
-    for probe in start.volumes:
-        if record.term and is_changed(record, probe) and not probe.blank:
-            return Problem(
-                RefusalCode.VOLUME_CHANGED,
-                f"{probe.path} was replaced or modified while {guest} was not running, so it may be stale. The guest "
-                "is not started.",
-                f"Put the right volume back, or run {force} to start the guest from this one.",
-            )
-    if peer is None or (peer.code == RefusalCode.PEER_UNREACHABLE and record.secondary is None):
+    if refusal := _volume_refusal(record, start):
+        return refusal
+    if peer is None or (peer.code in INCONCLUSIVE and record.secondary is None):
         return None
     if peer.code == RefusalCode.PEER_UNREACHABLE:
         return Problem(
@@ -143,6 +119,30 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
         )
     where = record.peer.host if record.peer else "its secondary"
     return Problem(peer.code, f"{guest} is not started, because of its copy on {where}. {peer.message}", peer.hint)
+
+
+def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
+    if not record.term:
+        return None  # never protected, so no other copy exists
+    guest = shlex.quote(record.display_name)
+    accept = f"`checkpointd disk accept {guest}`"
+    for probe in start.volumes:
+        match integrity_of(record, probe):
+            case Integrity.MODIFIED:
+                return Problem(
+                    RefusalCode.VOLUME_CHANGED,
+                    f"{probe.path} was replaced or modified while {guest} was not running, so it may be stale. The "
+                    "guest is not started.",
+                    f"Put the right volume back, or run {accept} to use this one.",
+                )
+            case Integrity.UNKNOWN:
+                return Problem(
+                    RefusalCode.VOLUME_UNVERIFIED,
+                    f"{probe.path} cannot be verified, because it is unreadable, or its change log is missing, damaged "
+                    f"or restored. It may be stale, so {guest} is not started.",
+                    f"If it has the right data, run {accept}.",
+                )
+    return None
 
 
 def _cluster_refusal(record: Ownership, start: StartAttempt, *, failover: bool) -> Problem | None:
@@ -188,65 +188,74 @@ def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
     return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
 
 
-def objection(record: Ownership, source: Lineage, *, running: bool, replica: bool, term: int = 0) -> Problem | None:
-    """Return why the peer, which has the copy `source`, must not start the guest; None: it may. `record`: this host's.
+def objection(record: Ownership, disks: Comparison, *, running: bool, replica: bool, term: int = 0) -> Problem | None:
+    """Return why the peer must not start the guest; None: it may. `record`: this host's.
 
-    `running`: the guest runs on this host. `replica`: this host has or is receiving a replica of its memory.
-    `term`: the peer's cluster_term. The text is for the operator of the peer.
+    `disks`: whether the peer's disks contain this host's. `running`: the guest runs on this host. `replica`: this host
+    has or is receiving a replica of its memory. `term`: the peer's cluster_term. The text is for the peer's operator.
     """
     guest = shlex.quote(record.display_name)
     if term and record.cluster and record.owner is not None:
-        # The owner's disks are the current ones. A stale domain here, or a replica of an earlier term, can never run.
+        # A stale domain here, or a replica of an earlier term, can never run.
         hint = "Check `checkpointd status`."
         if record.term > term:
             return Problem(RefusalCode.LATER_TERM, f"The guest is in term {record.term} there, not in {term}.", hint)
         if record.term == term and (replica or record.cluster.has_claim):
             return Problem(RefusalCode.REPLICA, "The standby has a replica, and may fail over to it.", hint)
-        return None
-    if running:
+    elif running:
         return Problem(RefusalCode.RUNNING, "The guest runs on the peer.", "Protect it from that host.")
-    if replica:
+    elif replica:
         return Problem(
             RefusalCode.REPLICA,
             "The peer has a replica of the running guest, and may fail over to it.",
             f"On the peer, run `checkpointd failover {guest} --force` to resume the guest, or `checkpointd discard "
             f"{guest}` to drop the replica.",
         )
-    if not any(volume.content in TRACKED for volume in record.volumes):
+    elif term:
+        return Problem(RefusalCode.PEER_UNREACHABLE, "The standby has no current record of the guest.")
+    # In a cluster, etcd is the evidence that no other host has run the guest. It has none about the owner's volumes.
+    if disks.reason is None or (term and disks.reason not in (Reason.WRITES_MISSING, Reason.NOT_COMPARED)):
         return None
-    relation = ancestry(Lineage(record.generations, record.domain), source)
-    if relation is Ancestry.ANCESTOR:
-        return None
-    if relation is Ancestry.DESCENDANT:
-        return Problem(
-            RefusalCode.STALE,
-            "The peer has newer disks.",
-            f"Start the guest on the peer, or run `checkpointd discard {guest}` there to drop the newer data.",
-        )
-    return split_brain(record.display_name, relation, "its disks")
+    text = f"The secondary's copy ({disks.path}) {disks.reason.text}."
+    force = f"If the disks here are the current ones, run `checkpointd standalone {guest} --force`."
+    match disks.reason:
+        case Reason.NEWER:
+            hint = f"Start the guest on the peer, or run `checkpointd discard {guest}` there to drop the newer data."
+            return Problem(RefusalCode.STALE, "The peer has newer disks.", hint)
+        case Reason.WRITES_MISSING:
+            hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` to use this one."
+            return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
+        case Reason.BOTH_CHANGED | Reason.UNRELATED:
+            return split_brain(record.display_name, disks.reason, disks.path)
+        case Reason.NOT_COMPARED:
+            return Problem(RefusalCode.NOT_COMPARED, text, "Retry.")
+        case Reason.NO_RECORD:
+            return Problem(RefusalCode.PEER_UNKNOWN, f"{text} It may be newer.", force)
+        case Reason.MODIFIED | Reason.UNVERIFIED | Reason.SOURCE_UNREADABLE:
+            return Problem(RefusalCode.PEER_UNVERIFIED, text, force)
+
+
+def unreadable_record(guest: str, *, term: int) -> Problem:
+    """Return the objection() of a host that cannot read its record."""
+    return Problem(
+        RefusalCode.PEER_UNREACHABLE if term else RefusalCode.PEER_UNKNOWN,
+        "The secondary cannot read its ownership record, so it may have run the guest.",
+        f"See its log. If the disks here are the current ones, run `checkpointd standalone {guest} --force`.",
+    )
 
 
 # -------------------------------------------------------------------- overwriting a copy
 
 
 def may_overwrite(
-    record: Ownership, source: Lineage, volumes: Sequence[VolumeProbe], *, created: bool
+    record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison, *, created: bool
 ) -> Problem | None:
-    """Return why the secondary may not write the data of `source` to these volumes; None: it may.
-
-    `created`: the secondary creates volumes of this kind itself, so they need no assignment.
+    """Return why the secondary may not write a primary's data to these volumes; None: it may. `comparison`: of these
+    volumes with that primary's. `created`: the secondary creates such volumes itself, so they need no assignment.
     """
-    relation = ancestry(Lineage(record.generations, record.domain), source)
-    # Every term of a cluster adds a generation, so the source may have dropped all common ones but its origin.
-    if record.cluster and relation is Ancestry.DIVERGED and len(source.generations) == GENERATIONS_MAX:
-        origin, common = origin_of(record.generations), set(record.generations) & set(source.generations)
-        if common == {origin} and origin == origin_of(source.generations):
-            relation = Ancestry.ANCESTOR
-    paths = {probe.path for probe in volumes}
     for probe in volumes:
         known = record.volume(probe.path)
-        same = known is not None and known.identity == probe.identity
-        if not (same or created):
+        if not created and (known is None or known.identity != probe.identity):
             what = "was replaced, and the new volume is" if known else "is"
             return Problem(
                 RefusalCode.NOT_ASSIGNED,
@@ -254,28 +263,14 @@ def may_overwrite(
                 "it.",
                 f"On the secondary's host, run `checkpointd disk assign {record.uuid} {shlex.quote(probe.path)}`.",
             )
-        content = known.content if known and same else VolumeContent.UNKNOWN
-        if probe.blank or content is VolumeContent.DISCARDED:
-            continue
-        if content not in TRACKED or probe.modified:
-            return split_brain(record.display_name, Ancestry.UNRELATED, probe.path)
-        if relation is not Ancestry.ANCESTOR:
-            return split_brain(record.display_name, relation, probe.path)
-    # The record describes all volumes together, so it cannot take on an unrelated history for some of them.
-    others = [each for each in record.volumes if each.content in TRACKED and each.path not in paths]
-    if others and relation is not Ancestry.ANCESTOR:
-        return split_brain(record.display_name, relation, others[0].path)
-    return None
+    return split_brain(record.display_name, comparison.reason, comparison.path) if comparison.reason else None
 
 
-def split_brain(name: str, relation: Ancestry, what: str) -> Problem:
-    """Return the refusal to replace `what`, the secondary's copy of a guest, which is `relation` to the primary's."""
-    how = {
-        Ancestry.DESCENDANT: "is newer than the primary's",
-        Ancestry.DIVERGED: "and the primary's have both changed since they were last identical",
-    }.get(relation, "has no known history in common with the primary's (a clone, a restore, or a forced start)")
+def split_brain(name: str, reason: Reason, what: str) -> Problem:
+    """Return the refusal to replace `what`, the secondary's copy of a guest."""
+    finding = "Split brain" if reason.verdict is Verdict.DIVERGED else "Split brain cannot be ruled out"
     return Problem(
         RefusalCode.SPLIT_BRAIN,
-        f"Split brain: the secondary's copy of {name} ({what}) {how}. Nothing is overwritten.",
+        f"{finding}: the secondary's copy of {name} ({what}) {reason.text}. Nothing is overwritten.",
         f"Choose the copy to discard, and run `checkpointd discard {shlex.quote(name)}` on its host.",
     )

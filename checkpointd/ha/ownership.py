@@ -384,6 +384,13 @@ class Ownership:
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.DISCARDED)
         return replace(self.restored(), owner=Side.PEER, secondary=None, volumes=volumes, conflict=None)
 
+    def accepted(self) -> Ownership:
+        """Return the record of a stopped guest that may boot from its volumes, whatever they contain."""
+        volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
+        record = replace(self.with_unrelated_history(), domain="", volumes=volumes)
+        # In a pair, the peer would object to the boot. It still refuses to be overwritten.
+        return record if self.cluster else replace(record, secondary=None, peer=None)
+
     def restored(self) -> Ownership:
         """Return what is still true of a record that may be out of date: anything may have happened since."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
@@ -392,10 +399,17 @@ class Ownership:
         )
 
     def with_volumes(self, volumes: Iterable[VolumeRecord]) -> Ownership:
-        """Return the record with these volumes. Each replaces an entry with its path or its identity."""
+        """Return the record with these volumes. Each replaces an entry with its path or its identity. The generations
+        describe only one volume for each disk, so its previous one stays assigned with unknown content.
+        """
         new = tuple(volumes)
         taken = {name for volume in new for name in (volume.path, volume.identity)}
-        kept = (volume for volume in self.volumes if not {volume.path, volume.identity} & taken)
+        disks = {volume.disk for volume in new if volume.disk}
+        kept = (
+            replace(volume, content=VolumeContent.UNKNOWN, disk="") if volume.disk in disks else volume
+            for volume in self.volumes
+            if not {volume.path, volume.identity} & taken
+        )
         return replace(self, volumes=tuple(sorted((*kept, *new), key=lambda volume: volume.path)))
 
     def _next_generation(self, *, inherit: bool, override: bool = False) -> Ownership:

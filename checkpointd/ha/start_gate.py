@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block import volume as volumes
-from checkpointd.block.tracking.change_log import modified_offline
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.block.tracking.evidence import INTACT, ContentReport, Extents, Integrity, Reading
 from checkpointd.ha import arbiter, permits
-from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
@@ -32,7 +34,8 @@ if TYPE_CHECKING:
     from checkpointd.util.domain_info import DomainInfo
 
 CONNECT_TIMEOUT: Final = 3.0  # s; a host that is reachable accepts or refuses within one round trip
-REPLY_TIMEOUT: Final = 5.0  # s; the secondary reads one file and lists its domains
+REPLY_TIMEOUT: Final = 5.0  # s; the secondary reads a few MiB and lists its domains
+CONTENT_ROUNDS: Final = 3  # one is enough, unless the secondary is still flushing its last two batches
 # s; after this time a reboot that waits for the secondary counts as blocked. libxl kills a hotplug script after 40 s.
 REBOOT_TIMEOUT: Final = 20.0
 RETRY: Final = 0.1  # s between two queries; a primary needs a round trip to have a replica dropped
@@ -40,7 +43,12 @@ RETRY_LATER: Final = 1.0  # s between two queries once a reboot is reported as b
 
 # Refusals that end without an operator: the secondary drops the replica of a domain that has ended, or comes back,
 # or the agent adopts the next record.
-_TRANSIENT: Final = (RefusalCode.REPLICA, RefusalCode.PEER_UNREACHABLE, RefusalCode.LATER_TERM)
+_TRANSIENT: Final = (
+    RefusalCode.REPLICA,
+    RefusalCode.PEER_UNREACHABLE,
+    RefusalCode.LATER_TERM,
+    RefusalCode.NOT_COMPARED,
+)
 
 
 def admit(
@@ -64,12 +72,18 @@ def admit(
     grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a managed guest
     is refused.
 
-    Raises OwnershipError, VolumeError or StateError, and then no record of this guest has changed.
+    Raises OwnershipError, VolumeError or StateError, and then no valid record of this guest has changed.
     """
     record = records.load(uuid)
-    if not (record.term or record.volumes or disks):
+    if _is_lost(record, disks):
+        record = records.update(uuid, lambda old: _lost(old, name, probe_paths(disks)))
+    if record.owner is not None and not (record.term or record.volumes or disks):
         return  # never protected, and without disks: there is nothing to decide or to store
-    start = StartAttempt(domain, _probe_all(records, record, disks), incoming)
+    # In a failover the secondary has just verified the volumes against its journal.
+    found = [
+        replace(each, evidence=INTACT) if incoming else _inspected(records, uuid, each) for each in probe_paths(disks)
+    ]
+    start = StartAttempt(domain, found, incoming)
     deadline = time.monotonic() + patience
     while True:
         record = replace(records.load(uuid), name=name)
@@ -102,6 +116,23 @@ def admit(
         )
 
     records.update(uuid, started)
+    for path in disks.values():
+        volumes.set_label(path, uuid)
+
+
+def _is_lost(record: Ownership, disks: Mapping[str, Path]) -> bool:
+    """Return whether this host has had a record of the guest, and does not have the current one."""
+    if record.owner is None:
+        return True
+    return not (record.term or record.volumes) and record.uuid in map(volumes.label_of, disks.values())
+
+
+def _lost(record: Ownership, name: str, found: Sequence[VolumeProbe]) -> Ownership:
+    """Return a record that lets the overrides name the guest and its volumes."""
+    present = (
+        VolumeRecord(each.path, each.identity, VolumeContent.UNKNOWN, each.disk) for each in found if each.identity
+    )
+    return replace(record.restored().with_volumes(present), name=name)
 
 
 def check(
@@ -110,7 +141,9 @@ def check(
     """Return why the guest may not start; None: it may. Queries the peer if necessary, and changes nothing."""
     refusal = _check_locally(records, record, start, run_dir)
     if refusal is None and arbiter.must_query_peer(record, start):
-        return arbiter.may_start(record, start, query_peer(records, record))
+        return arbiter.may_start(
+            record, start, query_peer(records, record, {each.disk: Path(each.path) for each in start.volumes})
+        )
     return refusal
 
 
@@ -165,7 +198,7 @@ def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -
 
 
 def _started(record: Ownership, name: str, start: StartAttempt, *, trusted: bool) -> Ownership:
-    inherit = trusted and not any(arbiter.is_changed(record, probe) for probe in start.volumes)
+    inherit = trusted and all(arbiter.integrity_of(record, probe) is Integrity.INTACT for probe in start.volumes)
     attached = (VolumeRecord(probe.path, probe.identity, VolumeContent.GUEST, probe.disk) for probe in start.volumes)
     return replace(record.without_replica().started(start.domain, attached, inherit=inherit), name=name)
 
@@ -174,10 +207,11 @@ def _started(record: Ownership, name: str, start: StartAttempt, *, trusted: bool
 
 
 def query_peer(
-    records: OwnershipStore, record: Ownership, *, domain: str = "", discarded: bool = False
+    records: OwnershipStore, record: Ownership, disks: Mapping[str, Path], *, domain: str = "", discarded: bool = False
 ) -> Problem | None:
     """Return the objection of the guest's secondary to the guest running here; None: it has none. If the query fails,
-    the code is PEER_UNREACHABLE. For the arguments see StartRequest.
+    the code is PEER_UNREACHABLE. `disks`: where to read volumes, if not at their recorded paths. For the other
+    arguments see StartRequest.
     """
     peer = record.peer
     assert peer is not None, "the caller has checked it"
@@ -193,17 +227,43 @@ def query_peer(
     from checkpointd.wire.messages import StartReply, StartRequest
     from checkpointd.wire.sockets import Endpoint, new_context
 
+    paths = {each.disk: Path(each.path) for each in record.volumes if each.disk} | dict(disks)
     context = new_context()
     try:
         keys = KeyStore(records.state_dir / "keys")
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
         with one_shot_client.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
-            message = StartRequest(record.uuid, record.generations, domain, discarded, record.cluster_term)
-            return connection.request(message, StartReply, REPLY_TIMEOUT).objection
+            request = StartRequest(
+                record.uuid, record.generations, domain, discarded, record.cluster_term, {} if paths else None
+            )
+            reply = connection.request(request, StartReply, REPLY_TIMEOUT)
+            for _ in range(CONTENT_ROUNDS):
+                if reply.extents:
+                    request = replace(request, content=read_content(records, record.uuid, paths, {}, reply.extents))
+                    reply = connection.request(request, StartReply, REPLY_TIMEOUT)
+            return reply.objection
     except (CheckpointdError, ValueError) as error:
         return _unreachable(f"The query to {peer.host} has failed ({error}).")
     finally:
         context.term()
+
+
+def read_content(
+    records: OwnershipStore,
+    uuid: str,
+    disks: Mapping[str, Path],
+    eras: Mapping[str, Callable[[], Sequence[int]]],
+    extents: Extents,
+) -> dict[str, ContentReport]:
+    """Read what the peer has requested of the guest's volumes. `eras`: Tracker.read of each disk of a running guest.
+    Raises what that raises, except OSError.
+    """
+    return {
+        disk: ChangeLog(records.host_dir, uuid, disk).report(disks[disk], wanted, eras.get(disk))
+        if disk in disks
+        else ContentReport(tuple(Reading(*extent, None, written=False) for extent in wanted))
+        for disk, wanted in extents.items()
+    }
 
 
 def _unreachable(message: str) -> Problem:
@@ -225,18 +285,20 @@ def probe(disk: str, path: Path) -> VolumeProbe:
         ) from error
 
 
-def probe_running(disks: Mapping[str, Path]) -> list[VolumeProbe]:
+def probe_paths(disks: Mapping[str, Path]) -> list[VolumeProbe]:
     """Identify the volumes that these paths name now, without reading them. For a running guest use probe_open()."""
     return [VolumeProbe(disk, str(path), _identity(path)) for disk, path in disks.items()]
 
 
 def probe_open(record: Ownership, disks: Mapping[str, OpenVolume]) -> list[VolumeProbe]:
-    """Identify the volumes of a running guest (Hypervisor.open_volumes()), without reading them."""
+    """Identify the volumes of a running guest (Hypervisor.open_volumes()), without reading them. The gate or the
+    secondary has verified them when they were opened.
+    """
     found = []
     for disk, volume in disks.items():
         known = record.volume(str(volume.path))
         identity = known.identity if known and volume.has_identity(known.identity) else volume.identity
-        found.append(VolumeProbe(disk, str(volume.path), identity))
+        found.append(VolumeProbe(disk, str(volume.path), identity, evidence=INTACT))
     return found
 
 
@@ -253,26 +315,13 @@ def require_recorded(record: Ownership, volume: OpenVolume) -> None:
 
 
 def probe_stopped(records: OwnershipStore, record: Ownership) -> list[VolumeProbe]:
-    """Inspect all volumes in the record of a guest that does not run. Raises VolumeError."""
-    return [each for volume in record.volumes for each in _probe_all(records, record, {volume.disk: Path(volume.path)})]
+    """Inspect all volumes in the record of a guest that does not run."""
+    found = (VolumeProbe(each.disk, each.path, _identity(Path(each.path))) for each in record.volumes)
+    return [_inspected(records, record.uuid, each) for each in found]
 
 
-def _probe_all(records: OwnershipStore, record: Ownership, disks: Mapping[str, Path]) -> list[VolumeProbe]:
-    found = []
-    for each in probe_running(disks):
-        checked = with_fingerprint(records, record, each)
-        if arbiter.is_changed(record, checked):  # no other volume is scanned: a failover waits for this
-            checked = replace(checked, blank=probe(each.disk, disks[each.disk]).blank)
-        found.append(checked)
-    return found
-
-
-def with_fingerprint(records: OwnershipStore, record: Ownership, found: VolumeProbe) -> VolumeProbe:
-    """Return `found`, marked as modified if the volume differs from what the guest last left on it."""
-    known = record.volume(found.path)
-    if known is None or known.content is not VolumeContent.GUEST:
-        return found
-    return replace(found, modified=modified_offline(records.host_dir, record.uuid, known.disk, Path(found.path)))
+def _inspected(records: OwnershipStore, uuid: str, found: VolumeProbe) -> VolumeProbe:
+    return replace(found, evidence=ChangeLog(records.host_dir, uuid, found.disk).inspect(Path(found.path)))
 
 
 def _identity(path: Path) -> str:

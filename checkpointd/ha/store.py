@@ -4,7 +4,8 @@ Each guest has one file, `guests/UUID.json`: a line of JSON and a line with its 
 atomically. A record that cannot be read is an error, because a guess could run the guest twice.
 
 A record also names the file that it was written to, by inode and birth time. A file that was restored from a backup or
-copied from another host has others, so an out-of-date record is recognized as such.
+copied from another host has others, so an out-of-date record is recognized as such. The lock file beside it counts the
+updates, which also reveals a record that was removed, or restored from a hard link.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ import fcntl
 import hashlib
 import logging
 import os
+import time
 import uuid as uuids
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.block.statx import file_id
-from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.util import codec
 from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
@@ -42,6 +44,10 @@ RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file 
 
 _SUFFIX: Final = ".json"
 _EMBEDDED: Final = "embedded"  # folder of the state directory, with one host's state for each namespace
+
+
+class DamagedRecordError(StateError):
+    """A record's file was read, and has no valid record."""
 
 
 class OwnershipStore:
@@ -76,8 +82,11 @@ class OwnershipStore:
         return self._directory / f"{_canonical(uuid)}{_SUFFIX}"
 
     def load(self, uuid: str) -> Ownership:
-        """Return a guest's record, or a blank one (term 0) if there is none. Raises StateError."""
+        """Return a guest's record, or a blank one (term 0) if there never was one. One that was removed or restored has
+        an unknown owner. Raises StateError.
+        """
         path = self.path(uuid)
+        updates = _updates(path)  # first, because update() writes it last
         try:
             fd = self._files.open(str(path), os.O_RDONLY | os.O_CLOEXEC)
             try:
@@ -85,27 +94,28 @@ class OwnershipStore:
             finally:
                 self._files.close(fd)
         except FileNotFoundError:
-            return Ownership(_canonical(uuid))
+            return Ownership(_canonical(uuid), owner=None if updates else Side.LOCAL)
         except OSError as error:
             raise StateError(
                 f"{path} cannot be read: {error.strerror}. Check its permissions and its file system."
             ) from error
         try:
-            record, written_to = _decode(data, _canonical(uuid))
+            stored = _decode(data, _canonical(uuid))
         except ValueError as error:
-            raise StateError(
-                f"{path} is damaged ({error}), so the owner of this guest is unknown. Make sure that the guest runs "
-                "on one host only, then remove the file."
+            raise DamagedRecordError(
+                f"{path} is damaged ({error}), so the owner of this guest is unknown. If this host has its current "
+                f"disks, run `checkpointd standalone {uuid} --force`. Otherwise run `checkpointd discard {uuid}`."
             ) from error
-        return record if written_to == file else record.restored()
+        return stored.record if stored.file == file and stored.update >= updates else stored.record.restored()
 
     def records(self) -> list[Ownership]:
         """Return every record, in the order of UUIDs. Raises StateError."""
         return [self.load(uuid) for uuid in self.uuids()]
 
     def uuids(self) -> list[str]:
-        """Return the UUID of each guest that has a record, in order."""
-        return sorted(path.stem for path in self._directory.glob(f"*{_SUFFIX}"))
+        """Return the UUID of each guest that has a record or has lost it, in order."""
+        lost = filter(_updates, self._directory.glob("*.lock"))
+        return sorted({path.stem for path in (*self._directory.glob(f"*{_SUFFIX}"), *lost)})
 
     def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
         """Atomically and durably replace a guest's record by `change` of it, and return the new one. `always`: write it
@@ -128,7 +138,7 @@ class OwnershipStore:
                         "the output of `checkpointd diagnose`."
                     )
                 if new != old or always:
-                    put(self._directory, path.name, lambda fd: _encode(new, self._identify(fd)), files=self._files)
+                    self._put(path, new)
                 else:  # an earlier update may have renamed the file, and failed or died before its last fsync
                     fsync_directory(self._directory, self._files)
         except OSError as error:
@@ -138,11 +148,29 @@ class OwnershipStore:
             ) from error
         return new
 
+    def replace_damaged(self, uuid: str) -> None:
+        """Replace a guest's record by one with an unknown owner, if it is damaged. Raises StateError and OSError."""
+        path = self.path(uuid)
+        with self._locked(path):
+            try:
+                self.load(uuid)
+            except DamagedRecordError:
+                self._put(path, Ownership(_canonical(uuid), owner=None))
+
+    def _put(self, path: Path, record: Ownership) -> None:
+        # At least the time, so that the count also grows after the lock file was lost.
+        update = max(_updates(path) + 1, time.time_ns())
+        put(self._directory, path.name, lambda fd: _encode(record, self._identify(fd), update), files=self._files)
+        # Not synced: a count that is too low never invalidates the record.
+        with suppress(OSError), path.with_suffix(".lock").open("r+b") as lock:
+            lock.write(_with_checksum(b"%d" % update))
+            lock.truncate()
+
     def remove(self, uuid: str) -> None:
         """Remove the record of a guest that was never protected. Raises OSError."""
         path = self.path(uuid)
-        path.unlink(missing_ok=True)
         path.with_suffix(".lock").unlink(missing_ok=True)
+        path.unlink(missing_ok=True)
 
     def reserve_epochs(self, uuid: str) -> range:
         """Return epoch numbers that were never returned before and never will be again. Raises StateError."""
@@ -263,20 +291,37 @@ def _canonical(uuid: str) -> str:
 class _RecordFile:
     record: Ownership
     file: str  # the file_id() of the file that the record was written to
+    update: int  # grows with each update
 
 
-def _encode(record: Ownership, file: str) -> bytes:
-    """Return the content of a record's file. `file`: its file_id()."""
-    body = codec.dumps(_RecordFile(record, file))
-    return b"%s\n%s\n" % (body, hashlib.sha256(body).hexdigest().encode())
+def _encode(record: Ownership, file: str, update: int) -> bytes:
+    """Return the content of a record's file."""
+    return _with_checksum(codec.dumps(_RecordFile(record, file, update)))
 
 
-def _decode(data: bytes, uuid: str) -> tuple[Ownership, str]:
+def _decode(data: bytes, uuid: str) -> _RecordFile:
     """The inverse of _encode(). Raises ValueError."""
-    body, _, checksum = data.partition(b"\n")
-    if checksum != hashlib.sha256(body).hexdigest().encode() + b"\n":
-        raise ValueError("wrong checksum")
-    stored = codec.loads(_RecordFile, body)
+    stored = codec.loads(_RecordFile, _verified(data))
     if stored.record.uuid != uuid:
         raise ValueError(f"it is the record of {stored.record.uuid}")
-    return stored.record, stored.file
+    return stored
+
+
+def _updates(record: Path) -> int:
+    """Return the last _RecordFile.update that a record's lock file has; 0: none."""
+    try:
+        return int(_verified(record.with_suffix(".lock").read_bytes()))
+    except (OSError, ValueError):
+        return 0
+
+
+def _with_checksum(line: bytes) -> bytes:
+    return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
+
+
+def _verified(data: bytes) -> bytes:
+    """The inverse of _with_checksum(). Raises ValueError."""
+    line = data.partition(b"\n")[0]
+    if data != _with_checksum(line):
+        raise ValueError("wrong checksum")
+    return line

@@ -75,6 +75,7 @@ class Kind(IntEnum):
     SWITCHOVER_REQUEST = 0x08
     HANDOVER = 0x09
     COLO_REQUEST = 0x0A
+    CONTENT_REPLY = 0x0B
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
 
@@ -92,6 +93,7 @@ class Kind(IntEnum):
     SWITCHOVER_REPLY = 0x4C
     HANDOVER_REPLY = 0x4D
     COLO_REPORT = 0x4E
+    CONTENT_REQUEST = 0x4F
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
 
@@ -171,6 +173,7 @@ _SHAPES: Final = {
     Kind.SWITCHOVER_REQUEST: _shape(),
     Kind.HANDOVER: _json("epoch"),
     Kind.COLO_REQUEST: _json(),
+    Kind.CONTENT_REPLY: _json(),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
     Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=160),  # 8 bytes more for each of up to 16 disks
@@ -185,6 +188,7 @@ _SHAPES: Final = {
     Kind.SWITCHOVER_REPLY: _json(),
     Kind.HANDOVER_REPLY: _json(),
     Kind.COLO_REPORT: _json(),
+    Kind.CONTENT_REQUEST: _json(),
     Kind.CHECK_REQUEST: _json(),
     Kind.CHECK_REPLY: _json(),
     Kind.START_REQUEST: _json(),

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeAlias
 
 from checkpointd.block.tracking import baseline
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.block.tracking.evidence import SAMPLE_BYTES, ContentReport, Reading
 from checkpointd.util import codec
 from checkpointd.util.codec import (
     PRINTABLE,
@@ -67,6 +68,7 @@ TEXT_MAX: Final = 1024  # characters of a text for the operator
 FEATURES_MAX: Final = 4096  # characters; a 32-bit word takes 9, and Xen 4.20 has 19 words
 RANGES_MAX: Final = 4096  # ranges in one Missing; if a part has more gaps, Missing lists coarser ranges
 POINTS_MAX: Final = 16  # ranges of sync points in a baseline; a change log has half as many
+EXTENTS_MAX: Final = 64  # of one disk in a ContentRequest; a journal or change log has at most 24 samples
 BITMAPS_MAX: Final = 128 << 10  # bytes of all compressed bitmaps in a HELLO_ACK, so that it fits a control frame
 # JSON objects in one message; the largest has 20. Parsing 256 KiB of objects would block the receiver for 65 ms.
 OBJECTS_MAX: Final = 64
@@ -139,6 +141,17 @@ _Baselines: TypeAlias = Annotated[
 _ResumePoint: TypeAlias = Annotated[
     ResumePoint, EncodedAs(bytes, ResumePoint.pack, ResumePoint.unpack), Require(bool, "is not a resume point")
 ]
+_Offset: TypeAlias = Annotated[int, Range(0, 1 << 62)]  # bytes; the end of an extent fits an off_t
+_Length: TypeAlias = Annotated[int, Range(1, SAMPLE_BYTES)]
+_Extents: TypeAlias = Annotated[
+    Mapping[Identifier, Annotated[tuple[tuple[_Offset, _Length], ...], Length(0, EXTENTS_MAX)]], Length(0, DISKS_MAX)
+]
+_Readings: TypeAlias = Annotated[tuple[tuple[_Offset, _Length, _U32 | None, bool], ...], Length(0, EXTENTS_MAX)]
+_ContentReport: TypeAlias = Annotated[
+    ContentReport,
+    EncodedAs(tuple[_Readings, _ShortText], tuple, lambda it: ContentReport(tuple(map(Reading._make, it[0])), it[1])),
+]
+_Content: TypeAlias = Annotated[Mapping[Identifier, _ContentReport], Length(0, DISKS_MAX)]
 _Ranges: TypeAlias = Annotated[
     tuple[tuple[_U32, _U32], ...], Length(0, RANGES_MAX), Require(_ascend_with_gaps, "is not ascending with gaps")
 ]
@@ -236,6 +249,14 @@ class RegionsRequest:
     count: int  # 1 to REGIONS_MAX
 
 
+@serializable
+@dataclass(frozen=True, slots=True)
+class ContentReply:
+    """The reply to a ContentRequest."""
+
+    content: _Content  # by disk
+
+
 @dataclass(frozen=True, slots=True)
 class SwitchoverRequest:
     """Asks whether the secondary could start the guest now. It changes nothing."""
@@ -285,6 +306,8 @@ class StartRequest:
     domain: _DomainIdentity = ""  # identity_of() that copy's domain; "": it does not run
     discarded: bool = False  # an operator has discarded that copy, which resolves a split brain
     cluster_term: Count = 0  # the sender's term in the cluster; 0: the guest is in a pair
+    # What the sender has read at StartReply.extents; empty in the first request. None: the guest has no disks.
+    content: _Content | None = None
 
 
 # -------------------------------------------------------------------- from the secondary
@@ -397,6 +420,14 @@ class ShutdownRequest:
     """Requests an Invalidate, without which a secondary that is shutting down must not drop the replica."""
 
     session: int
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class ContentRequest:
+    """Precedes HelloAck. Requests checksums of the primary's volumes where the secondary has samples of its own."""
+
+    extents: _Extents  # offsets and lengths in bytes, by disk
 
 
 @dataclass(frozen=True, slots=True)
@@ -520,6 +551,7 @@ class StartReply:
     """The reply to a StartRequest."""
 
     objection: _Problem | None = None  # its code is a value of ha.arbiter.RefusalCode
+    extents: _Extents = field(default_factory=dict)  # if not empty, repeat the request with their content
 
 
 def hex_words(words: Iterable[int]) -> str:
@@ -541,6 +573,7 @@ FromPrimary: TypeAlias = (
     | CheckRequest
     | EngineLost
     | RegionsRequest
+    | ContentReply
     | StartRequest
     | SwitchoverRequest
     | Handover
@@ -559,6 +592,7 @@ FromSecondary: TypeAlias = (
     | EngineLostAck
     | ShutdownRequest
     | RegionsReply
+    | ContentRequest
     | StartReply
     | SwitchoverReply
     | HandoverReply
@@ -580,6 +614,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.SWITCHOVER_REQUEST: SwitchoverRequest,
     Kind.HANDOVER: Handover,
     Kind.COLO_REQUEST: ColoRequest,
+    Kind.CONTENT_REPLY: ContentReply,
     Kind.CHECK_REQUEST: CheckRequest,
     Kind.START_REQUEST: StartRequest,
     Kind.HELLO_ACK: HelloAck,
@@ -596,6 +631,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.SWITCHOVER_REPLY: SwitchoverReply,
     Kind.HANDOVER_REPLY: HandoverReply,
     Kind.COLO_REPORT: ColoReport,
+    Kind.CONTENT_REQUEST: ContentRequest,
     Kind.CHECK_REPLY: CheckReply,
     Kind.START_REPLY: StartReply,
 }

@@ -15,9 +15,10 @@ import logging
 import os
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeAlias
 
-from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
+from checkpointd.block import geometry
+from checkpointd.block.superblock import DiskState, EpochId, UndoState, journal_of
 from checkpointd.block.tracking.baseline import (
     REGION_BYTES,
     Baseline,
@@ -27,9 +28,9 @@ from checkpointd.block.tracking.baseline import (
     region_count,
     resized,
 )
-from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
-from checkpointd.secondary.disk.store import DiskFailedError
+from checkpointd.block.tracking.change_log import ChangeLog, clean_samples
+from checkpointd.block.tracking.evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
+from checkpointd.secondary.disk.store import DiskFailedError, StoredDiskState
 from checkpointd.util import atomic, codec
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.store import DiskStore
 
 log = logging.getLogger(__name__)
+
+_PREFIX: Final = 16  # hexadecimal digits of a journal's name that begin the identifier of each of its sessions
 
 
 class SessionRange(NamedTuple):
@@ -98,8 +101,15 @@ def _session_of(sessions: Iterable[SessionRange], epoch: EpochId) -> SessionRang
     return next((each for each in sessions if each.term == epoch.term and each.first <= epoch.number), None)
 
 
+def _new_session(store: DiskStore) -> str:
+    """Return a random session identifier, by which a later process recognizes the session as one of this journal."""
+    return store.name[:_PREFIX] + os.urandom(16).hex()[_PREFIX:]
+
+
 class Baselines:
-    """The baselines of one guest's volumes. Only the replica's thread may call the methods, except current()."""
+    """The baselines of one guest's volumes. Only the replica's thread may call the methods, except current()
+    and evidence().
+    """
 
     def __init__(self, state_dir: Path, uuid: str) -> None:
         self.session = ""  # the identifier of the current session, set by begin()
@@ -114,7 +124,7 @@ class Baselines:
 
     def begin(self, store: DiskStore, sizes: Mapping[str, int], paths: Mapping[str, Path], first: EpochId) -> None:
         """Start a session, before anything of it is written. `first`: its first epoch. Raises DiskFailedError."""
-        self.session, self._sizes, self._reported, self._dirty = os.urandom(16).hex(), sizes, {}, {}
+        self.session, self._sizes, self._reported, self._dirty = _new_session(store), sizes, {}, {}
         with self._errors():
             old = self._load(store)
             sessions = with_session(old.sessions, SessionRange(self.session, *first), (store.synced, store.committed))
@@ -149,7 +159,7 @@ class Baselines:
         """Start change logs for a consistent, synced replica that a resync is about to overwrite. A resume point ends
         with the guest's run, but these logs still limit the next resync after a restart. Raises DiskFailedError.
         """
-        self.handed_over(store, paths)
+        self.start_change_logs(store, paths)
         with self._errors():
             for disk, size in self._sizes.items():
                 if baseline := self._log(disk).reopen(paths[disk]):
@@ -209,30 +219,50 @@ class Baselines:
                 self._log(disk).remove()
         self._reported, self._dirty = {}, {}
 
-    def handed_over(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
-        """Start the change logs of consistent volumes that the guest is about to get. An error is only logged, so that
-        it cannot prevent a failover.
+    def start_change_logs(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
+        """Start the change logs of synced volumes that are about to stop being a replica. Call this again after
+        DiskStore.hand_over(). An error is only logged, so that it cannot prevent a failover.
         """
         try:
             stored = self._load(store)
-            point, superblock = sync_point(stored.sessions, store.synced), read_superblock(self._journal)
-            if point is None or superblock is None:
-                return
-            samples = VolumeFingerprint.unpack(superblock.samples, superblock.disks)
+            point = sync_point(stored.sessions, store.synced) if store.undo is UndoState.NONE else None
+            points = (point or SyncPoints(_new_session(store), 0, 0),)  # no other volume shares the latter
             for disk, path in paths.items():
-                size = superblock.disks[disk]
-                self._log(disk).reset(path, size, point, samples.offsets(disk), stored.merged(store.synced, disk, size))
+                size = store.sizes[disk]
+                # A short last region is left out, and so is dirty: it changes if the disk grows.
+                baseline = Baseline(points, stored.merged(store.synced, disk, size)[: size // REGION_BYTES])
+                samples = store.stored.samples.of(disk)
+                self._log(disk).reset(path, baseline, samples, closed=store.state is DiskState.IN_USE)
         except OSError as error:
             log.warning(
-                "Cannot start a change log: %s. The next resync compares the entire disk. Protection continues. If "
-                "this recurs, check the free space of --state-dir.",
+                "Cannot start a change log: %s. The next resync compares the entire disk, and a boot from it may be "
+                "refused. Check the free space of --state-dir.",
                 error,
             )
+
+    def evidence(self, journal: StoredDiskState | None, disk: str, volume: Path) -> VolumeEvidence:
+        """Return the evidence for the volume of a replica whose journal is in this state; None: it is unreadable."""
+        if journal is not None and journal.mismatch:
+            return MODIFIED
+        if journal is None or journal.state is DiskState.UNKNOWN:
+            return NO_EVIDENCE
+        ours = (journal.name[:_PREFIX],)
+        if journal.undo is not UndoState.NONE:  # the journal has samples of old and new data, the change log only old
+            before = self._log(disk).inspect(volume)
+            return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions)
+        if journal.state is DiskState.INCONSISTENT:
+            return INTACT  # an incomplete first sync has acknowledged nothing
+        try:
+            merged = self._load(journal).merged(journal.epoch, disk, geometry.measure(volume).size)
+        except OSError:
+            return NO_EVIDENCE
+        # The secondary VM's writes may differ from the primary VM's, even if their output was the same.
+        return VolumeEvidence(Integrity.INTACT, clean_samples(journal.samples.of(disk), merged), ours)
 
     def _log(self, disk: str) -> ChangeLog:
         return ChangeLog(self._state_dir, self._uuid, disk)
 
-    def _load(self, store: DiskStore) -> _SessionsFile:
+    def _load(self, store: DiskStore | StoredDiskState) -> _SessionsFile:
         """Return the sessions of a store's journal. Raises OSError."""
         with suppress(FileNotFoundError, codec.CodecError):
             stored = codec.loads(_SessionsFile, self._path.read_bytes())

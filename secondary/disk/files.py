@@ -72,8 +72,8 @@ class LogFile(File, Protocol):
 class DirectFile:
     """A block device or raw file. Only one thread at a time may use it, except for read()."""
 
-    def __init__(self, path: Path, calls: PendingCalls | None = None) -> None:
-        """Open the file exclusively. `calls` times all I/O.
+    def __init__(self, path: Path, calls: PendingCalls | None = None, *, read_only: bool = False) -> None:
+        """Open the file, exclusively unless `read_only`. `calls` times all I/O.
 
         Raises OSError. EBUSY: a block device is mounted, part of another device or attached to a guest, or a file is
         open in another secondary.
@@ -83,8 +83,8 @@ class DirectFile:
         self._path = path
         self._calls = calls or PendingCalls()
         self._direct = geometry.allows_direct_io(path)
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_DIRECT if self._direct else 0)
-        if stat.S_ISBLK(path.stat().st_mode):
+        flags = (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC | (os.O_DIRECT if self._direct else 0)
+        if not read_only and stat.S_ISBLK(path.stat().st_mode):
             flags |= os.O_EXCL  # prevents mounts, and device-mapper tables that attach it to a guest
         try:
             self._fd = os.open(path, flags)
@@ -93,7 +93,7 @@ class DirectFile:
                 raise
             self._direct = False  # the alignment was inferred from the disk, and the file system has no direct access
             self._fd = os.open(path, flags & ~os.O_DIRECT)
-        if not flags & os.O_EXCL:
+        if not read_only and not flags & os.O_EXCL:
             self._lock(path)
         self._buffer = mmap.mmap(-1, 2 * STEP)  # page-aligned, as O_DIRECT requires
         self._view = memoryview(self._buffer)  # the first half is for writes, the second for reads

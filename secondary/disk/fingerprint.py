@@ -4,6 +4,7 @@ While the secondary is stopped, a broken disk may be replaced by an empty one wi
 restored from a backup. The journal would still describe it as consistent. So superblocks and batches sample sectors:
 
     the most recently written ones      no backup contains them
+    older ones, of all ages             a busy guest soon rewrites the recent ones, also on a restored volume
     none that are all zeros             an empty volume has those too. If the head of a disk is all zeros, the head of
                                         its volume must be
     none that the last batch writes     a power failure may leave them old or new, and recovery rewrites them
@@ -12,17 +13,20 @@ The superblocks of a resync do not list its writes. There, a disk without other 
 disk without any sample is not checked.
 
 Content is better evidence than an identity such as a serial number: a volume may be overwritten in place, or be moved
-to another device and still be the right one.
+to another device and still be the right one. A primary must have the same samples before it may overwrite the volumes
+(ha/containment.py).
 """
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
+from checkpointd.block.tracking.evidence import ExtentSample
 from checkpointd.block.write_set import WriteSet
 from checkpointd.secondary.disk.records import SECTOR
 
@@ -32,14 +36,15 @@ if TYPE_CHECKING:
     from checkpointd.block.write_set import Extent
     from checkpointd.secondary.disk.files import File
 
-SAMPLES_PER_DISK: Final = 6  # those of 16 disks fit the superblock, which has 4 KiB
-SAMPLES_PER_BATCH: Final = 2  # new ones per disk; few, so that the next batch seldom overwrites all
+SAMPLES_MAX: Final = 96  # of all disks together; they fit the superblock, which has 4 KiB
+SAMPLES_PER_DISK: Final = 24  # at most; each is read at every check of the volumes
+SAMPLES_PER_BATCH: Final = 2  # of a disk, that may displace others; few, so that the next batch seldom overwrites all
 HEAD_BYTES: Final = 1 << 20  # partition tables and file systems have data there, and reading it takes 10 ms
-SENTINELS: Final = 12  # of a disk; with a check every 2 s the oldest is up to an hour old
+AGE_BITS: Final = 18  # the oldest sample is replaced once in 2^18 new ones: after two hours if the guest is busy
 _ZEROS: Final = bytes(SECTOR)
 _BLANK: Final = crc32(_ZEROS)
 _SAMPLE: Final = struct.Struct("<QI")
-PACKED: Final = SAMPLES_PER_DISK * _SAMPLE.size  # bytes that the samples of one disk take
+PACKED: Final = SAMPLES_MAX * _SAMPLE.size  # bytes that the samples of a guest take at most
 
 
 class SectorSample(NamedTuple):
@@ -78,12 +83,15 @@ class VolumeFingerprint:
 
     def after(self, writes: WriteSet) -> VolumeFingerprint:
         """Return the samples once these writes are on the volumes."""
-        return VolumeFingerprint(
-            {
-                disk: [*_written(writes.backwards(disk)), *_untouched(disk, samples, writes)][:SAMPLES_PER_DISK]
-                for disk, samples in self._disks.items()
-            }
-        )
+        found, limit = {}, _samples_per_disk(len(self._disks))
+        for disk, samples in self._disks.items():
+            found[disk] = kept = _untouched(disk, samples, writes)
+            count = max(SAMPLES_PER_BATCH, limit - len(kept))
+            for new in reversed([*islice(_written(writes.backwards(disk)), count)]):
+                kept.insert(0, new)
+                if len(kept) > limit:
+                    del kept[_evicted(new, limit)]
+        return VolumeFingerprint(found)
 
     def completed(self, volumes: Mapping[str, File]) -> VolumeFingerprint:
         """Return these samples, plus samples from the head of each disk that has none."""
@@ -111,55 +119,40 @@ class VolumeFingerprint:
             {disk: [s for s in samples if s.offset < sizes[disk]] for disk, samples in self._disks.items()}
         )
 
-    def newest(self) -> list[tuple[str, SectorSample]]:
-        """Return the most recently written sample of each disk that has one."""
-        return [(disk, samples[0]) for disk, samples in self._disks.items() if samples]
-
-    def offsets(self, disk: str) -> list[int]:
-        """Return where a disk's samples are, in bytes, newest first."""
-        return [sample.offset for sample in self._disks[disk]]
+    def of(self, disk: str) -> tuple[ExtentSample, ...]:
+        """Return the samples of a disk, newest first."""
+        return tuple(ExtentSample(sample.offset, SECTOR, sample.check) for sample in self._disks.get(disk, ()))
 
     def pack(self) -> bytes:
-        """Return PACKED bytes for each disk, in the order of their names."""
+        """Return an equal share of up to PACKED bytes for each disk, in the order of their names."""
+        share = _samples_per_disk(len(self._disks)) * _SAMPLE.size
         return b"".join(
-            b"".join(_SAMPLE.pack(*sample) for sample in samples).ljust(PACKED, b"\0")
+            b"".join(_SAMPLE.pack(*sample) for sample in samples).ljust(share, b"\0")
             for _, samples in sorted(self._disks.items())
         )
 
     @classmethod
     def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeFingerprint:
         """The inverse of pack(). `disks` names all disks of the guest."""
-        found = {}
-        for place, disk in enumerate(sorted(disks)):
-            entries = _SAMPLE.iter_unpack(packed[place * PACKED : (place + 1) * PACKED])
+        found, names = {}, sorted(disks)
+        share = _samples_per_disk(len(names)) * _SAMPLE.size
+        for place, disk in enumerate(names):
+            entries = _SAMPLE.iter_unpack(packed[place * share : (place + 1) * share])
             found[disk] = [SectorSample(*entry) for entry in entries if any(entry)]
         return cls(found)
 
 
-class Sentinels:
-    """Older samples, kept in memory, that reveal an overwrite of a volume while the guest is busy.
+def _samples_per_disk(disks: int) -> int:
+    return min(SAMPLES_PER_DISK, SAMPLES_MAX // max(disks, 1))
 
-    The journal's samples are replaced within a few batches, so they also match a volume that was restored from a backup
-    a second ago. Slot k is refilled at every 2^(k+1)th check, which keeps samples of all ages from seconds to hours.
+
+def _evicted(new: SectorSample, limit: int) -> int:
+    """Return the index of the sample that `new` displaces from a list of `limit` + 1. The probability falls
+    exponentially with the index, so the ages of the samples grow exponentially. A hash takes the place of a random
+    number, so that a replay of the batch gives the same samples.
     """
-
-    def __init__(self) -> None:
-        self._slots: dict[tuple[str, int], SectorSample] = {}
-        self._checks = 0
-
-    def drop(self, writes: WriteSet) -> None:
-        """Remove the samples that these writes overwrite."""
-        self._slots = {key: sample for key, sample in self._slots.items() if _untouched(key[0], [sample], writes)}
-
-    def check(self, volumes: Mapping[str, File], current: VolumeFingerprint) -> str:
-        """Return the name of a volume that differs from a sentinel; "": none does. Then refill from `current`."""
-        for disk, sample in {(disk, sample) for (disk, _), sample in self._slots.items()}:
-            if not _matches(volumes[disk], sample):
-                return volumes[disk].name
-        self._checks += 1
-        slot = min((self._checks & -self._checks).bit_length(), SENTINELS) - 1
-        self._slots.update({(disk, slot): sample for disk, sample in current.newest()})
-        return ""
+    bits = int.from_bytes(hashlib.blake2s(_SAMPLE.pack(*new)).digest()) % (1 << AGE_BITS)
+    return limit - bits.bit_length() * (limit - SAMPLES_PER_BATCH) // AGE_BITS
 
 
 def _untouched(disk: str, samples: Iterable[SectorSample], writes: WriteSet) -> list[SectorSample]:
@@ -173,7 +166,7 @@ def _not_blank(samples: Iterable[SectorSample]) -> list[SectorSample]:
 def _written(extents: Iterable[Extent]) -> Iterator[SectorSample]:
     """Yield samples of the written data, each from a different extent."""
     found = (next(_samples_in(extent.data, extent.start), None) for extent in extents if extent.data)
-    return islice(filter(None, found), SAMPLES_PER_BATCH)
+    return filter(None, found)
 
 
 def _samples_in(content: bytes, start: int) -> Iterator[SectorSample]:

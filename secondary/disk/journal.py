@@ -29,7 +29,6 @@ from checkpointd.block.superblock import BLOCK, EpochId
 from checkpointd.block.write_set import ENTRY, RUN, Extent, WriteSet
 from checkpointd.native.digest import DIGEST_SIZE, SEED_SIZE, DigestKey
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
-from checkpointd.util.domain_info import DISKS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -38,9 +37,9 @@ if TYPE_CHECKING:
 
 # Changes with the format, so that batches of another format are ignored. The superblock's magic must change with it,
 # because the volumes are not consistent without those batches.
-_MAGIC: Final = b"ckptjnl4"
+_MAGIC: Final = b"ckptjnl5"
 # Magic, number, term, epoch, time, extents, total bytes, seed of the digest's key, samples.
-_HEAD: Final = struct.Struct(f"<8sQQQdQQ{SEED_SIZE}s{DISKS_MAX * PACKED}s")
+_HEAD: Final = struct.Struct(f"<8sQQQdQQ{SEED_SIZE}s{PACKED}s")
 _OVERHEAD: Final = _HEAD.size + DIGEST_SIZE  # bytes of a batch without writes, before its padding
 
 

@@ -54,6 +54,5 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         baselines = Baselines(state_dir, uuid)
         merged = consistent and store.merge_log(partial(baselines.will_merge, store, store.synced.number))
         epoch = store.hand_over()
-        if consistent:
-            baselines.handed_over(store, paths)
+        baselines.start_change_logs(store, paths)
         yield Recovered(epoch, store.time or None, consistent, merged)

@@ -263,6 +263,12 @@ class GuestDisks:
         return IN_MEMORY if content is None else key.digest(content)
 
     @property
+    def journal(self) -> StoredDiskState | None:
+        """The state of the open journal. None: it is closed, or after an I/O error only its file shows the state."""
+        store = self._store
+        return store.stored if store and (store.mismatch or store.state is not DiskState.UNKNOWN) else None
+
+    @property
     def are_open(self) -> bool:
         return self._store is not None
 
@@ -604,6 +610,13 @@ class GuestDisks:
             )
         return self._store.sync() if self._store else self._handed_over_epoch
 
+    def start_change_logs(self) -> None:
+        """Give the synced volumes the evidence that the start gate needs. The record makes this host the owner before
+        hand_over(), and after a crash in between the guest must still boot.
+        """
+        if self._store is not None:
+            self._baselines.start_change_logs(self._store, self._paths)
+
     def reopen_for_failover(self, info: DomainInfo, epoch: int, disks: EpochId | None) -> None:
         """Open the volumes for a failover to `epoch` that an earlier process has started. Raises StateError unless they
         are at `disks`, which sync_for_failover() returned in that process.
@@ -633,7 +646,7 @@ class GuestDisks:
             raise DiskError(str(problem))
         if self._store is not None:
             epoch, self._handed_over_epoch = self._replica, self._store.hand_over()
-            self._baselines.handed_over(self._store, self._paths)
+            self.start_change_logs()
             self.close()
             self._replica = epoch
 
@@ -683,7 +696,7 @@ class GuestDisks:
         store, self._store = self._store, None
         self._volumes, self.volume_problem = {}, None
         if store is not None:
-            self._stored = StoredDiskState(store.state, store.synced, store.time, store.undo)
+            self._stored = store.stored
             store.close()
         with self._sizing:
             self._memory.release()

@@ -35,7 +35,7 @@ from checkpointd.block.overlay import DiskOverlay
 from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, EpochId, Superblock, UndoEnd, UndoState
 from checkpointd.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
-from checkpointd.secondary.disk.fingerprint import Sentinels, VolumeFingerprint
+from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity, length_of
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
@@ -138,7 +138,6 @@ class DiskStore:
         # Set if the volumes do not belong to the journal. Nothing is written to them or to the journal until
         # begin_resync() clears this, because the right volumes may come back.
         self.mismatch: Problem | None = None
-        self._sentinels = Sentinels()
         self._invalidated = False  # set by invalidate(): nothing is written to the volumes until they are opened again
         with self._files:
             superblock = self._read_superblock(untouched=untouched)
@@ -150,9 +149,9 @@ class DiskStore:
             self.synced = superblock.epoch  # the last epoch that changed a disk and is complete on the volumes
             self.time = superblock.time  # s since 1970; when the guest's disks were last known to equal `synced`
             self.overlay_log = OverlayLog(overlay_file, self.name, superblock.version)
-            if superblock.state is not DiskState.UNKNOWN or (booted and not untouched):
+            if superblock.state is not DiskState.UNKNOWN or not untouched:
                 self._recover(superblock, untouched=untouched, booted=booted)
-            elif untouched:
+            else:
                 self.mismatch = _invalidated(superblock)
             self.overlay_log.detect_records()
             self.committed = self.synced
@@ -179,6 +178,11 @@ class DiskStore:
         """The WriteSet.spans() of the writes that were admitted and are not committed."""
         with self._memory:
             return [*self._admitted.spans()]
+
+    @property
+    def stored(self) -> StoredDiskState:
+        """What stored_state() would return without the pending writes."""
+        return StoredDiskState(self.state, self.synced, self.time, self.undo, self.mismatch, self._samples, self.name)
 
     @property
     def undo_bytes(self) -> int:
@@ -398,8 +402,7 @@ class DiskStore:
                 return None if self._closed else self.mismatch
             problem = inspect() or _shrunk(self.sizes, self._volumes)
             if not problem and self.state is DiskState.CONSISTENT and self._batch is None:
-                name = self._samples.find_mismatch(self._volumes, WriteSet())
-                problem = _overwritten(name or self._sentinels.check(self._volumes, self._samples))
+                problem = _overwritten(self._samples.find_mismatch(self._volumes, WriteSet()))
             if problem:
                 self._invalidate(problem)
             return problem
@@ -701,7 +704,6 @@ class DiskStore:
             self._journal.sync()
 
     def _write_volumes(self, writes: WriteSet) -> None:
-        self._sentinels.drop(writes)
         for disk, volume in self._volumes.items():
             groups = writes.grouped(disk)
             if (first := next(groups, None)) is None:
@@ -752,6 +754,8 @@ class StoredDiskState(NamedTuple):
     time: float  # see Superblock.time
     undo: UndoState
     mismatch: Problem | None = None  # see DiskStore.mismatch
+    samples: VolumeFingerprint = VolumeFingerprint({})
+    name: str = ""  # see DiskStore.name
 
 
 def stored_state(journal: File, volumes: Mapping[str, File]) -> StoredDiskState | None:
@@ -763,20 +767,21 @@ def stored_state(journal: File, volumes: Mapping[str, File]) -> StoredDiskState 
     mismatch = _invalidated(superblock) or _mismatch(superblock, last, volumes)
     newest = last or superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
-    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch)
+    samples = _samples_of(superblock, last).after(last.writes if last else WriteSet())
+    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, superblock.store)
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
     """Return the stored_state() of the journal at `path` and the volumes at `paths`, by disk. None: there is no
-    journal, or it is in use.
+    readable journal. Takes no lock, so the result is valid only if no DiskStore writes meanwhile.
     """
     try:
         with ExitStack() as files:
-            journal = files.enter_context(closing(DirectFile(path)))
+            journal = files.enter_context(closing(DirectFile(path, read_only=True)))
             volumes = {}
             for disk, volume in paths.items():
                 with suppress(OSError):  # the next session reports it
-                    volumes[disk] = files.enter_context(closing(DirectFile(Path(volume))))
+                    volumes[disk] = files.enter_context(closing(DirectFile(Path(volume), read_only=True)))
             return stored_state(journal, volumes)
     except (OSError, StateError):
         return None

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable
     from pathlib import Path
 
     from checkpointd.daemon.history import StateChange
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import Lineage
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+    from checkpointd.secondary.disk.replica import GuestDisks
     from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.util.problem import Problem
@@ -103,5 +104,5 @@ class ReplicaFacts:
 
     protected_from: str = ""  # the location of another domain with the guest's UUID that has the session, if any
     lineage: Lineage | None = None  # of the memory replica
-    open_volumes: Collection[Path] = ()
+    disks: GuestDisks | None = None
     problem: Problem | None = None  # why a failover from the replica is likely to fail

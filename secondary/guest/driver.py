@@ -41,6 +41,7 @@ from checkpointd.secondary.machine import (
 )
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import CLAIMS
+from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.receive.receiver import EpochReceiver
@@ -138,6 +139,7 @@ class GuestDriver:
         self._colo = SecondaryVmDriver(uuid, access, link, clock, context.check_vm_memory)
         self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall_reported = False
+        self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
         self._alarm: Problem | None = None  # the last one, for status
         self._next_poll_ns: int | None = 0  # of the promoted guest; None: a poll is in progress
@@ -216,7 +218,7 @@ class GuestDriver:
         return ReplicaFacts(
             self._connections.protected_from(domain),
             self._connections.replica_lineage,
-            self._worker.disks.paths.values(),
+            self._worker.disks,
             self._worker.problem() if self.state is SecondaryState.STANDBY else None,
         )
 
@@ -280,6 +282,8 @@ class GuestDriver:
         self._reporter.name = self._reporter.name or hello.info.name
         if hello.session == self.machine.session.number:
             self._liveness.on_message()
+            if self._content_request:  # it or its reply may have been lost
+                self._send(self._content_request)
         event = self._connections.on_hello(peer, hello, record, guest_here=guest_here)
         stall = self._worker.disks.stall
         self.handle(replace(event, storage_stall=str(stall)) if stall else event)
@@ -307,6 +311,8 @@ class GuestDriver:
             case messages.Query(epoch, part):
                 self.handle(ev.QueryReceived(session))
                 self._receiver.query(epoch, part)
+            case messages.ContentReply(content) if self._content_request and has_live_session(self.machine):
+                self._open_disks(session, partial(self._worker.open_disks, self._hello, peer.address, content))
             case messages.RegionsRequest():
                 self._send_regions(message)
             case messages.Invalidate(reason, keep_pages, split_brain):
@@ -566,7 +572,6 @@ class GuestDriver:
                 assert_never(step)
 
     def _start_session(self, step: ev.BeginSession) -> None:
-        session = step.session
         peer, hello = self._connections.start_session(step)
         self._reporter.name, self._reporter.address = hello.info.name, peer.address
         self._reporter.in_colo_mode = False
@@ -575,10 +580,21 @@ class GuestDriver:
             self._digests = None
         self._receiver.start_session(hello)
         self._liveness.start_session(hello.info.host)
-        self._replica_jobs.submit(
-            lambda: self._worker.start_session(hello, peer.address) or ev.SessionOpened(session), self.handle
-        )
+        self._open_disks(step.session, partial(self._worker.start_session, hello, peer.address))
         self._monitor.start_session(hello.info, peer.address)
+
+    def _open_disks(self, session: int, job: Callable[[], ev.SecondaryEvent | messages.ContentRequest | None]) -> None:
+        """Run ReplicaWorker.start_session() or open_disks(). HELLO_ACK waits until one of them returns None."""
+        self._content_request = None
+
+        def done(result: ev.SecondaryEvent | messages.ContentRequest | None) -> None:
+            if not isinstance(result, messages.ContentRequest):
+                self.handle(result or ev.SessionOpened(session))
+            elif session == self.machine.session.number:
+                self._content_request = result
+                self._send(result)
+
+        self._replica_jobs.submit(job, done)
 
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
         hello, context = self._connections.accept(step.session), self._context

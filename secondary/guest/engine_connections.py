@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import Ancestry
+from checkpointd.ha.containment import Reason, compare_memory
 from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
@@ -59,11 +59,11 @@ class Connections:
         old, info, domain = self.hello, hello.info, identity_of(hello.info)
         self._stored_term = record.term
         local = self.replica_lineage or Lineage(record.generations, record.domain)
-        relation = arbiter.ancestry(local, Lineage(hello.generations, domain))
-        superseded = relation is Ancestry.DESCENDANT and hello.term < max(record.term, self._machine.term)
+        reason = compare_memory(local, Lineage(hello.generations, domain))
+        superseded = reason is Reason.NEWER and hello.term < max(record.term, self._machine.term)
         split_brain = None
-        if relation is not Ancestry.ANCESTOR and not superseded:
-            split_brain = arbiter.split_brain(info.name, relation, "its memory")
+        if reason and not superseded:
+            split_brain = arbiter.split_brain(info.name, reason, "its memory")
         return ev.HelloReceived(
             hello.session,
             hello.term,

@@ -1,6 +1,6 @@
 """Checks that a session may overwrite this host's copy of a guest, and keeps the ownership record up to date.
 
-ha.arbiter.may_overwrite() decides. This module probes the volumes for it, and stores the result.
+ha.containment.compare() decides. This module collects the evidence for it, and stores the result.
 """
 
 from __future__ import annotations
@@ -8,19 +8,25 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from checkpointd.ha import arbiter, start_gate
+from checkpointd.block.superblock import journal_of
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.block.tracking.evidence import MODIFIED, NO_EVIDENCE, ContentReport, Extents
+from checkpointd.block.volume import set_label
+from checkpointd.ha import arbiter, containment, start_gate
 from checkpointd.ha.arbiter import RefusalCode
-from checkpointd.ha.ownership import REPLICAS, Lineage, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
+from checkpointd.ha.ownership import REPLICAS, TRACKED, Lineage, Side, VolumeContent, VolumeRecord
+from checkpointd.secondary.disk.baselines import Baselines
+from checkpointd.secondary.disk.store import scan_journal
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Mapping, Sequence
 
     from checkpointd.block.open_volume import OpenVolume
-    from checkpointd.ha.arbiter import VolumeProbe
     from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -28,6 +34,8 @@ if TYPE_CHECKING:
     from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
+
+_UNNAMED: Final = VolumeProbe("", "its disks", "")  # stands for the volumes of a host that has lost its record
 
 
 class OverwriteCheck:
@@ -38,40 +46,73 @@ class OverwriteCheck:
         self._hypervisor = hypervisor
         self._uuid = uuid
 
-    def check(self, info: DomainInfo, source: Lineage, held: Collection[Path]) -> list[VolumeProbe]:
-        """Raise SplitBrainError or VolumeError unless `source` may overwrite the guest's volumes. Return their current
-        state, and change nothing. `held`: the volumes that this process has open.
+    def check(self, info: DomainInfo, source: Lineage, disks: GuestDisks | None) -> None:
+        """Raise SplitBrainError or VolumeError if begin() would, whatever the content of the source's volumes is.
+        Changes nothing. `disks`: of the guest's driver, if it has one.
         """
-        volumes = self._probe(info, held)
-        self._require(self._records.load(self._uuid), source, volumes)
-        for volume in volumes:
-            if volume.identity and Path(volume.path) not in held:
-                start_gate.require_unused(Path(volume.path))
-        return volumes
+        record = self._records.load(self._uuid)
+        volumes = self._probe(record, self._hypervisor.volume_paths(info), disks)
+        unsampled = [replace(each, evidence=each.evidence._replace(samples=())) for each in volumes]
+        self._require(record, unsampled, containment.compare(record, unsampled, source, {}))
+        _require_unused(volumes, disks)
 
-    def begin(self, hello: Hello, address: str, disks: GuestDisks) -> None:
+    def probe_for_boot(self, disks: GuestDisks | None) -> list[VolumeProbe]:
+        """Return the volumes of this host's copy, which a boot on the other host must contain."""
+        try:
+            record = self._records.load(self._uuid)
+        except StateError:
+            return [_UNNAMED]
+        follows = record.owner is Side.PEER and record.generations  # then other volumes are not part of the guest
+        listed = [each for each in record.volumes if each.content in TRACKED or not follows]
+        if not listed and not record.generations:
+            return [_UNNAMED]
+        paths = {each.disk or each.path: Path(each.path) for each in listed}
+        try:
+            found = self._probe(record, paths, disks)
+        except (VolumeError, OSError):
+            return [VolumeProbe(each.disk, each.path, each.identity) for each in listed]
+        # A volume that is inactive, or whose file system is not mounted, still has its data.
+        return [replace(each, blank=each.blank and each.identity != "") for each in found]
+
+    def begin(
+        self, hello: Hello, address: str, disks: GuestDisks, content: Mapping[str, ContentReport]
+    ) -> Extents | None:
         """Open `disks` for a session whose primary is at `address`, and record this host as the secondary. No data is
-        written before this returns. Raises what check() and GuestDisks.begin() raise.
+        written before this returns None. Raises SplitBrainError, VolumeError, and what GuestDisks.begin() raises.
+
+        `content`: what the primary has read so far. If it has to read more, this returns the extents, and has changed
+        nothing.
         """
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info))
 
         def approve(exchanged: bool) -> None:
-            # A volume may just have been created, and only the journal shows that one was overwritten in place.
+            # A volume may have been created or overwritten since it was probed.
             now = disks.opened
-            opened = [replace(_as_opened(each, now[each.disk]), modified=exchanged) for each in volumes]
-            self._records.update(self._uuid, lambda record: self._as_secondary(record, hello, address, source, opened))
+            opened = [_as_opened(each, now[each.disk]) for each in volumes]
+            if exchanged:
+                opened = [replace(each, evidence=MODIFIED) for each in opened]
+            self._records.update(self._uuid, lambda record: self._as_secondary(record, hello, address, opened, content))
+            for volume in now.values():
+                set_label(volume.source, self._uuid)
 
+        before = self._records.load(self._uuid)
+        with disks.calls.timing("the guest's volumes"):
+            volumes = self._probe(before, self._hypervisor.volume_paths(info), disks)
+        comparison = containment.compare(before, volumes, source, content)
+        if comparison.reason is Reason.NOT_COMPARED:
+            return containment.extents_of(volumes)
         try:
+            self._require(before, volumes, comparison)
             with disks.calls.timing("the guest's volumes"):
-                volumes = self.check(info, source, disks.paths.values())
-            before = self._records.load(self._uuid)
-            contents = {_content(before, volume) for volume in volumes}
+                _require_unused(volumes, disks)
+                contents = {self._kept_content(before, volume, source) for volume in volumes}
             untouched = contents <= set(REPLICAS) and len(volumes) == len(before.replicas)
             booted = contents == {VolumeContent.GUEST}
             disks.begin(info, hello.term, hello.first_epoch, untouched=untouched, booted=booted, approve=approve)
         except SplitBrainError:
-            self._record_volumes(info)
+            self._record_volumes(volumes)
             raise
+        return None
 
     def end(self, *, final: bool = False) -> None:
         """Record that the memory replica is gone. `final`: see Ownership.without_replica(). An error is only logged,
@@ -87,46 +128,67 @@ class OverwriteCheck:
                 error,
             )
 
-    def _probe(self, info: DomainInfo, held: Collection[Path]) -> list[VolumeProbe]:
-        record = self._records.load(self._uuid)
-        paths = self._hypervisor.volume_paths(info)
-        volumes = start_gate.probe_running(paths)
-        # A file that is not assigned to this guest is not even read.
-        readable = [each for each in volumes if self._hypervisor.creates_volumes or record.volume(each.path)]
-        return [
-            start_gate.with_fingerprint(self._records, record, start_gate.probe(each.disk, paths[each.disk]))
-            if each in readable and paths[each.disk] not in held
-            else each
-            for each in volumes
-        ]
+    def _probe(self, record: Ownership, paths: Mapping[str, Path], disks: GuestDisks | None) -> list[VolumeProbe]:
+        """Return the state of the volumes at `paths`, by disk, each with the evidence of its journal or change log."""
+        host_dir, journal = self._records.host_dir, disks.journal if disks else None
+        if journal is None and record.replicas:
+            journal = scan_journal(journal_of(host_dir, self._uuid), record.replicas)
+        found = []
+        for volume in start_gate.probe_paths(paths):
+            path, content = Path(volume.path), _content(record, volume)
+            evidence = NO_EVIDENCE
+            if content in REPLICAS:
+                evidence = Baselines(host_dir, self._uuid).evidence(journal, volume.disk, path)
+            elif content is VolumeContent.GUEST:
+                evidence = ChangeLog(host_dir, self._uuid, volume.disk).inspect(path)
+            # A file that is not assigned to this guest is not even read. Of a block device only the ends would be.
+            assigned = self._hypervisor.creates_volumes or record.volume(volume.path) is not None
+            scan = assigned and not evidence.samples and not (content in TRACKED and path.is_block_device())
+            blank = scan and not (disks and path in disks.paths.values()) and start_gate.probe(volume.disk, path).blank
+            found.append(replace(volume, blank=blank, evidence=evidence))
+        return found
 
-    def _require(self, record: Ownership, source: Lineage, volumes: Sequence[VolumeProbe]) -> None:
-        refusal = arbiter.may_overwrite(record, source, volumes, created=self._hypervisor.creates_volumes)
+    def _kept_content(self, record: Ownership, volume: VolumeProbe, source: Lineage) -> VolumeContent:
+        """Return the content of a contained volume that a resync can build on. If it is contained only because it is
+        discarded or blank, that is UNKNOWN, and its change log is removed, so that all regions are compared.
+        """
+        content = _content(record, volume)
+        if content in TRACKED and not (volume.blank and containment.ancestry(record.generations, source.generations)):
+            return content
+        ChangeLog(self._records.host_dir, self._uuid, volume.disk).remove()
+        return VolumeContent.UNKNOWN
+
+    def _require(self, record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison) -> None:
+        refusal = arbiter.may_overwrite(record, volumes, comparison, created=self._hypervisor.creates_volumes)
         if refusal is not None:
             raise (SplitBrainError if refusal.code == RefusalCode.SPLIT_BRAIN else VolumeError)(str(refusal))
 
     def _as_secondary(
-        self, record: Ownership, hello: Hello, address: str, source: Lineage, volumes: Sequence[VolumeProbe]
+        self,
+        record: Ownership,
+        hello: Hello,
+        address: str,
+        volumes: Sequence[VolumeProbe],
+        content: Mapping[str, ContentReport],
     ) -> Ownership:
-        info = hello.info
+        info, source = hello.info, Lineage(hello.generations, identity_of(hello.info))
         if record.cluster_term != (hello.term if hello.managed else 0):
             raise StateError(f"The ownership of {info.name} has changed since the session began. Nothing is written.")
         if record.owner is Side.LOCAL and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
-        self._require(
-            record, source, volumes
-        )  # again under the record's lock: the guest may have booted here meanwhile
+        # Again under the record's lock: the guest may have booted here meanwhile.
+        self._require(record, volumes, containment.compare(record, volumes, source, content))
         replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
         return replace(
             record.standing_by(address, source, replicas), name=info.name, colo=hello.colo and not hello.managed
         )
 
-    def _record_volumes(self, info: DomainInfo) -> None:
+    def _record_volumes(self, volumes: Sequence[VolumeProbe]) -> None:
         """List the volumes of a split brain in the record, so that `checkpointd discard` can name them."""
-        volumes = start_gate.probe_running(self._hypervisor.volume_paths(info))
 
         def listed(record: Ownership) -> Ownership:
-            unknown = [each for each in volumes if not record.volume(each.path) or arbiter.is_changed(record, each)]
+            known = {(each.path, each.identity) for each in record.volumes}
+            unknown = [each for each in volumes if (each.path, each.identity) not in known]
             if not unknown:
                 return record
             found = (
@@ -138,6 +200,13 @@ class OverwriteCheck:
 
         if self._hypervisor.creates_volumes:  # other volumes are listed already, because they were assigned
             self._records.update(self._uuid, listed)
+
+
+def _require_unused(volumes: Sequence[VolumeProbe], disks: GuestDisks | None) -> None:
+    held = disks.paths.values() if disks else ()
+    for volume in volumes:
+        if volume.identity and Path(volume.path) not in held:
+            start_gate.require_unused(Path(volume.path))
 
 
 def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:

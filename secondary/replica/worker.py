@@ -44,12 +44,14 @@ from checkpointd.util.errors import (
     VolumeSizeError,
 )
 from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import ContentRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from pathlib import Path
 
     from checkpointd.block.superblock import EpochId
+    from checkpointd.block.tracking.evidence import ContentReport
     from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord, Ownership
@@ -153,9 +155,9 @@ class ReplicaWorker:
 
     # ------------------------------------------------------------ on the replica thread
 
-    def start_session(self, hello: Hello, address: str) -> DisksUnusable | ContextRejected | None:
-        """Start a session with the primary at `address`, and open the disks. The session's key applies immediately, its
-        description from its first commit.
+    def start_session(self, hello: Hello, address: str) -> DisksUnusable | ContextRejected | ContentRequest | None:
+        """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
+        its description from its first commit.
         """
         self._session, self._vm_lost = hello.session, None
         self._described = GuestDescription(hello.info, hello.static_records)
@@ -169,10 +171,19 @@ class ReplicaWorker:
             if self._replica.nr_pfns != hello.info.nr_pfns:
                 self._restorer.discard()
                 self._close_replica(remove=True)
+        return self.open_disks(hello, address, {})
+
+    def open_disks(
+        self, hello: Hello, address: str, content: Mapping[str, ContentReport]
+    ) -> DisksUnusable | ContextRejected | ContentRequest | None:
+        """Open the disks for the session, if its primary may overwrite them. If this returns a request, call it again
+        with the `content` of the primary's reply.
+        """
+        self.disks.refuse()
         try:
-            self._overwrite_check.begin(hello, address, self.disks)
+            if extents := self._overwrite_check.begin(hello, address, self.disks, content):
+                return ContentRequest(extents)
         except (CheckpointdError, OSError) as error:
-            self.disks.refuse()
             code = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
             return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         try:
@@ -331,6 +342,7 @@ class ReplicaWorker:
         """
         try:
             self.disks.sync_for_failover(self._replica.epoch if self._replica else None, merged=merged)
+            self.disks.start_change_logs()
         except StateError as error:
             return Problem("disk-flush-failed", str(error))
         return None

@@ -84,7 +84,7 @@ def test_resync_without_a_known_epoch_sends_only_differing_regions(pair: Pair, s
     secondary = pair.secondary()
     protected(pair.engine(store, secondary)).stop()
     secondary.stop()
-    secondary.journal(store).unlink()
+    secondary.journal(store).with_suffix(".sessions").unlink()
     client = store.client("later")
     client.set("1", "second")
     client.save("1")

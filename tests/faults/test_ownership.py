@@ -18,35 +18,28 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from tests.support.oracles.resources import get, url_of
 from tests.support.processes import until
-from tests.support.rigs.embedded_hosts import NAME, UUID, Host
+from tests.support.rigs.embedded_hosts import (
+    NAME,
+    UUID,
+    Host,
+    Hosts,
+    assert_refused,
+    assert_split_brain,
+    protected,
+    two_hosts,
+)
 from tests.support.rigs.installation import PEER_TIMEOUT
 from tests.support.volume_changes import replaced
 
 NEWER = "written-on-beta"
 FORCE = (NAME, "--force")
 FAILOVER = f"{PEER_TIMEOUT}s"  # the peer timeout in tests that need a failover
-Hosts = tuple[Host, Host]
 
 
 @pytest.fixture
 def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
-    directory = short_tmp_path
-    keys, address = directory / "keys", f"127.0.0.1:{Rig.udp_port()}"
-    keys.mkdir(mode=0o700)
-    with (
-        Host(directory / "a", "primary", keys, address) as alpha,
-        Host(directory / "b", "secondary", keys, address) as beta,
-    ):
-        yield alpha, beta
-
-
-def protected(alpha: Host, beta: Host, *, timeout: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
-    """Return guest, primary and secondary."""
-    secondary, guest = beta.start_secondary(timeout), alpha.boot(disk=disk)
-    primary = alpha.protect(beta)
-    if disk != "0B":
-        alpha.write("old")
-    return guest, primary, secondary
+    with two_hosts(short_tmp_path) as both:
+        yield both
 
 
 def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> None:
@@ -55,20 +48,6 @@ def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> 
     guest.kill()
     secondary.state("active")
     beta.write(NEWER)
-
-
-def assert_refused(guest: Daemon, hint: str) -> None:
-    assert guest.process.poll() == OwnershipError.exit_code, f"the guest has started\n{guest.tail()}"
-    assert hint in guest.log.read_text()
-
-
-def assert_split_brain(source: Host, target: Host, kept: str) -> None:
-    primary = source.try_protect(target)
-    if primary.process.poll() is None:  # it was accepted, and acknowledged writes reach the volume later
-        until(lambda: not target.has(kept), "the resync that should have been refused")
-    assert target.has(kept), "the only copy was overwritten"
-    assert primary.process.poll() == SplitBrainError.exit_code, primary.tail()
-    assert f"checkpointd discard {NAME}" in primary.tail() or f"checkpointd discard {UUID}" in primary.tail()
 
 
 # -------------------------------------------------------------------- ancestry
@@ -323,8 +302,8 @@ def protect_stale_disk(alpha: Host, beta: Host) -> None:
 
 ARBITER = "from checkpointd.ha import arbiter"
 PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
-    "ancestry-ignored": (
-        f"{ARBITER}; arbiter.ancestry = lambda target, source: arbiter.Ancestry.ANCESTOR",
+    "containment-assumed": (
+        "from checkpointd.ha import containment; containment.compare = lambda *evidence: containment.Comparison()",
         protect_stale_disk,
         "the only copy was overwritten",
     ),

@@ -47,6 +47,9 @@ def change(guest: Guest, regions: range) -> None:
     with closing(EmbeddedHypervisor("primary", guest.run_dir).attach(guest.info.domid)) as domain:
         assert domain.disks is not None
         domain.disks.write_log.mark(0, regions)
+        tracker = domain.disks.trackers[0]
+        with tracker.era_file.open("r+b") as eras:
+            os.pwrite(eras.fileno(), tracker.next_era().to_bytes(4, "little") * len(regions), 4 * regions.start)
     with disk_of(guest).open("r+b") as disk:
         for region in regions:
             os.pwrite(disk.fileno(), Random(region + len(regions)).randbytes(MIB), region * MIB)

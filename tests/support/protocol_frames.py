@@ -10,6 +10,7 @@ import struct
 from pathlib import Path
 
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.block.tracking.evidence import ContentReport, Reading
 from checkpointd.native import DigestKey
 from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
@@ -60,6 +61,7 @@ CONTROL: list[m.Message] = [
     m.End(EndReason.REBOOT, disks=True),
     m.EngineLost(_UUID, m.GuestCondition.STRANDED, "killed"),
     m.RegionsRequest(1, 0, 2, 2),
+    m.ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)}),
     m.SwitchoverRequest(),
     m.Handover(12, _UUID),
     m.ColoRequest(2),
@@ -76,6 +78,7 @@ CONTROL: list[m.Message] = [
     m.EngineLostAck(SESSION),
     m.ShutdownRequest(SESSION),
     m.RegionsReply(1, 10, m.IN_MEMORY + m.UNREADABLE),
+    m.ContentRequest({"xvda": ((512, 512),)}),
     m.SwitchoverReply(_PROBLEM),
     m.HandoverReply(m.HandoverOutcome.DECLINED, _PROBLEM),
     m.ColoReport(2, m.SecondaryVmState.DIVERGED, 12, 1000, "payload", _PROBLEM, lost=True),

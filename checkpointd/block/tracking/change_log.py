@@ -6,8 +6,8 @@
 The dirty regions are those in the record, and those that the map shows as written in the record's era or later. Each
 run starts with an empty map, and the previous one is merged into the record, so the kernel never loads old metadata.
 
-A change log is an optimization: without one, all regions are compared. So a log that is missing, damaged or outdated
-yields no baseline, and is never an error.
+The log is also the evidence that a volume still has what its guest wrote. If it is missing, damaged or outdated, the
+volume's integrity is unknown: the guest does not boot from it, and no resync overwrites it (ha/containment.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import heapq
 import logging
 import os
 import zlib
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -27,10 +27,17 @@ from checkpointd.block.tracking import baseline as bitmaps
 from checkpointd.block.tracking import era_map, evidence
 from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.block.tracking.era_map import EraMapFormat
-from checkpointd.block.tracking.evidence import SAMPLE_BYTES, ExtentSample, Stamp
-from checkpointd.block.volume import identity
+from checkpointd.block.tracking.evidence import (
+    SAMPLE_BYTES,
+    ContentReport,
+    ExtentSample,
+    Integrity,
+    Reading,
+    Stamp,
+    VolumeEvidence,
+)
+from checkpointd.block.volume import identity, loop_of
 from checkpointd.util import atomic, codec
-from checkpointd.util.proc import machine_boot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -58,35 +65,12 @@ class ChangeRecord:
     dirty: Annotated[bytes, _COMPRESSED] = (
         b""  # bitmap; regions beyond its end are dirty, as after the volume has grown
     )
+    since: str = ""  # the session in which `dirty` was last cleared; "": it has all writes of the guest's history
     map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
     map_format: EraMapFormat = EraMapFormat.FLAT
     era: int = 1  # the first era of the map that counts as dirty
     samples: tuple[ExtentSample, ...] = ()  # newest first; each is valid while its region is clean
     fingerprint: tuple[ExtentSample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
-
-
-def modified_offline(host_dir: Path, uuid: str, disk: str, volume: Path) -> bool:
-    """Return whether a volume no longer has the content with which its guest last stopped on this host, for example
-    because it was restored from a backup. Call this before ChangeLog.start(). Changes nothing.
-
-    `host_dir`: see ChangeLog. Reads up to FINGERPRINT_REGIONS MiB. After a clean stop the content decides, so growing
-    or moving a volume is no modification. After a crash there is no fingerprint, so any change that the kernel has
-    recorded since then counts. The result is False if there is no evidence, or the volume cannot be read.
-    """
-    change_log = ChangeLog(host_dir, uuid, disk)
-    try:
-        record = change_log.load()
-        if record is None:
-            return False
-        if record.closed and record.fingerprint:
-            return not evidence.matches(volume, record.fingerprint)
-        if not record.closed and record.map_format is not EraMapFormat.FLAT and record.stamp.boot == machine_boot():
-            return False  # the guest reboots, and dm-era still has the map open
-        if not record.closed and change_log.written_since(record, volume):
-            return True
-        return not evidence.matches(volume, _clean_samples(record, change_log.dirty_regions(record)))
-    except (OSError, ValueError):
-        return False
 
 
 class ChangeLog:
@@ -106,23 +90,70 @@ class ChangeLog:
         uuid, _, disk = era_file.name.rsplit(".", 2)[0].partition(".")
         return cls(era_file.parents[1], uuid, disk)
 
+    # ------------------------------------------------------------ evidence
+
+    def inspect(self, volume: Path) -> VolumeEvidence:
+        """Return whether a volume that is not being written has what its guest left on it, with the samples of its
+        last sync. Reads up to FINGERPRINT_REGIONS MiB. Changes and raises nothing.
+        """
+        with suppress(OSError, ValueError):
+            if record := self.load():
+                # A guest that reboots under protection keeps its device, so the volume has not been released.
+                return evidence.INTACT if self._is_open(record) else self._inspect(record, volume)
+        return evidence.NO_EVIDENCE
+
+    def report(
+        self, volume: Path, extents: Sequence[tuple[int, int]], read: Callable[[], Sequence[int]] | None = None
+    ) -> ContentReport:
+        """Read extents (offset and length, in bytes) of a volume for another host. `read`: see baseline().
+        Without a valid log, no region counts as written. Raises no OSError.
+        """
+        found = {}
+        with suppress(OSError):  # first: a write is in the era map before it reaches the volume
+            found = {each[:2]: each.crc for each in evidence.sample(volume, extents)}
+        since, dirty = "", None
+        with suppress(OSError, ValueError):
+            if record := self.load():
+                dirty = (
+                    _merged(record, read()) if read else b"" if self._is_open(record) else self.dirty_regions(record)
+                )
+                since = record.since
+        readings = (
+            Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))
+            for offset, length in extents
+        )
+        return ContentReport(tuple(readings), since)
+
+    def _inspect(self, record: ChangeRecord, volume: Path) -> VolumeEvidence:
+        samples = clean_samples(record.samples, self.dirty_regions(record))
+        if record.closed:
+            written = self.written_since(record, volume) and not evidence.only_metadata_changed(volume, record.stamp)
+        else:  # without a map, the kernel's accounting includes the writes of the secondary or of an untracked guest
+            written = record.map_name != "" and self.written_since(record, volume)
+        if written or not evidence.matches(volume, (*samples, *(record.fingerprint if record.closed else ()))):
+            return evidence.MODIFIED
+        return VolumeEvidence(Integrity.INTACT, samples, tuple(each.session for each in record.points))
+
+    def _is_open(self, record: ChangeRecord) -> bool:
+        """Return whether dm-era has the era map open. It can then be read only through a metadata snapshot."""
+        running = not record.closed and record.map_format is EraMapFormat.DM_ERA
+        return running and loop_of(self._directory / record.map_name) is not None
+
     # ------------------------------------------------------------ while the guest runs on this host
 
     def start(self, volume: Path, size: int, kind: EraMapFormat) -> Path:
         """Start a run of the guest on a volume of `size` bytes, and return its empty era map. Every write must be
-        entered there before it reaches the volume. If that cannot be arranged, call remove().
+        entered there before it reaches the volume. If that cannot be arranged, call stop_tracking().
         """
         with self._locked():
-            record = self._verified(volume) or _new(volume)
+            record = self._verified(volume) or replace(_new(volume), dirty=_clean(size))
             evidence.flush(volume)  # a write that a power failure undoes would be in no map
             path = self._directory / f"{self._stem}.{os.urandom(8).hex()}.eras"
             regions = bitmaps.region_count(size)
             with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
                 os.posix_fallocate(file.fileno(), 0, era_map.size_of(kind, regions))
                 os.fsync(file.fileno())
-            # Without a sync point, the bitmap refers to the current content, which later sessions descend from.
-            dirty = record.dirty if record.points else _clean(size)
-            self._store(replace(record, dirty=dirty, map_name=path.name, map_format=kind))
+            self._store(replace(record, map_name=path.name, map_format=kind))
             return path.absolute()
 
     def stop(self, era_file: Path, volume: Path) -> None:
@@ -140,6 +171,17 @@ class ChangeLog:
             return replace(record, closed=True, stamp=evidence.stamp(volume), fingerprint=fingerprint)
 
         self._update(era_file, closed)
+
+    def stop_tracking(self) -> None:
+        """Mark all regions as dirty, because the guest is about to write without an era map. If that cannot be stored,
+        remove the log.
+        """
+        try:
+            with self._locked():
+                if record := self.load():
+                    self._store(ChangeRecord(record.volume, record.identity, record.stamp))
+        except (OSError, ValueError):
+            self.remove()
 
     def baseline(self, era_file: Path, read: Callable[[], Sequence[int]]) -> Baseline | None:
         """Return the baseline of the volume during the run with this era map; None: there is none. `read` returns the
@@ -169,8 +211,12 @@ class ChangeLog:
         Each earlier write must be on the volume's stable storage, and in the first of these epochs. `size`: of the
         disk, in bytes. `samples`: read from the volume during `era`.
         """
-        dirty, kept = _clean(size), tuple(samples)
-        self._update(era_file, lambda record: replace(record, points=(points,), dirty=dirty, era=era, samples=kept))
+
+        def advanced(record: ChangeRecord) -> ChangeRecord:
+            cleared = replace(record, dirty=_clean(size), since=points.session, era=era)
+            return replace(cleared, points=(points,), samples=tuple(samples))
+
+        self._update(era_file, advanced)
 
     def take_samples(self, volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
         """Flush the volume, and sample it at these offsets (bytes, newest first) and at those of the record."""
@@ -198,17 +244,17 @@ class ChangeLog:
         """Replace the bitmap that reopen() returned by a superset."""
         self._update(None, lambda record: replace(record, dirty=dirty))
 
-    def reset(self, volume: Path, size: int, point: SyncPoints, offsets: Iterable[int], differs: bytes = b"") -> None:
-        """Record that a volume equals a sync point of a disk of `size` bytes, before it is handed over to the guest.
-        `offsets`: bytes; where it was written last. `differs`: a bitmap of exceptions; it may be shorter than the disk.
+    def reset(self, volume: Path, baseline: Baseline, samples: Sequence[ExtentSample], *, closed: bool) -> None:
+        """Start the log of a replica from what its journal has. `baseline`: with one sync point. `closed`: the
+        secondary will not write to the volume again.
         """
+        points, dirty = baseline
         with self._locked():
-            clean, samples = _clean(size), tuple(_sample(volume, offsets))
-            dirty = differs[: len(clean)] + clean[len(differs) :]
-            self._store(replace(_new(volume), closed=True, points=(point,), dirty=dirty, samples=samples))
+            record = replace(_new(volume), points=points, dirty=dirty, since=points[0].session)
+            self._store(replace(record, closed=closed, samples=tuple(samples)))
 
     def remove(self) -> None:
-        """Remove the log, because the volume is about to be written without tracking."""
+        """Remove the log, because it no longer describes the volume."""
         if self._path.exists():
             with self._locked():
                 self._remove()
@@ -245,21 +291,20 @@ class ChangeLog:
         return volume.stat().st_ctime_ns > last_write_ns
 
     def _verified(self, volume: Path) -> ChangeRecord | None:
-        """Return the record with its era map merged into it, if it still describes this volume, which is not in use."""
+        """Return the record with its era map merged into it, for a volume that is not in use. It keeps its sync points
+        only if nothing at all has changed the volume. None: there is no valid record.
+        """
         with self._ignoring_damage():
             record = self.load()
             if record is None:
                 return None
-            dirty = self.dirty_regions(record)
-            samples = _clean_samples(record, dirty)
-            if identity(volume) != record.identity:
-                raise ValueError(f"{volume} was replaced")
-            expected = (*samples, *(record.fingerprint if record.closed else ()))
-            if self.written_since(record, volume) or not evidence.matches(volume, expected):
-                raise ValueError(f"{volume} was modified outside checkpointd")
-            return replace(
-                _new(volume), points=record.points, dirty=dirty, samples=samples, fingerprint=record.fingerprint
-            )
+            merged = replace(_new(volume), dirty=self.dirty_regions(record), since=record.since)
+            found = self._inspect(record, volume)
+            same = merged.identity == record.identity and found.integrity is Integrity.INTACT
+            if same and not self.written_since(record, volume):
+                return replace(merged, points=record.points, samples=found.samples, fingerprint=record.fingerprint)
+            log.info("%s has changed outside checkpointd. The next resync compares the entire disk.", volume)
+            return merged
         return None
 
     def _update(self, era_file: Path | None, change: Callable[[ChangeRecord], ChangeRecord]) -> None:
@@ -307,7 +352,9 @@ class ChangeLog:
             yield
         except (ValueError, FileNotFoundError) as error:
             log.warning(
-                "%s is invalid: %s. The next resync compares the entire disk. No action is needed.", self._path, error
+                "%s is invalid: %s. The volume cannot be verified. See `checkpointd runbook volume-unverified`.",
+                self._path,
+                error,
             )
 
 
@@ -328,9 +375,13 @@ def _merged(record: ChangeRecord, eras: Sequence[int]) -> bytes:
     return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
 
 
-def _clean_samples(record: ChangeRecord, dirty: bytes) -> tuple[ExtentSample, ...]:
-    """Return the samples of a record that are still valid, because their regions are clean in this bitmap."""
-    return tuple(each for each in record.samples if dirty[each.offset // REGION_BYTES :][:1] == b"\0")
+def _is_clean(dirty: bytes, offset: int) -> bool:
+    return dirty.startswith(b"\0", offset // REGION_BYTES)
+
+
+def clean_samples(samples: Iterable[ExtentSample], dirty: bytes) -> tuple[ExtentSample, ...]:
+    """Return the samples whose regions are clean in a bitmap."""
+    return tuple(each for each in samples if _is_clean(dirty, each.offset))
 
 
 def _sample(volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:

@@ -71,7 +71,7 @@ def create(
             path,
             error,
         )
-        change_log.remove()
+        change_log.stop_tracking()
         return volume
 
 
@@ -118,7 +118,7 @@ def volume_below(device: str, table: dm.Table) -> dm.Device:
 def grow(device: str, size: int) -> dm.Device | None:
     """Grow the era device below a guest's device to `size` bytes, and return its number. Raises OSError.
 
-    None: there is none, or its map is too small and the change log is removed. Put the guest's device directly over the
+    None: there is none, or its map is too small and tracking has stopped. Put the guest's device directly over the
     volume then.
     """
     name = name_of(device)
@@ -127,7 +127,7 @@ def grow(device: str, size: int) -> dm.Device | None:
     if table is None or era_file is None:
         return None
     if region_count(size) > era_map.capacity(era_file):
-        ChangeLog.of(era_file).remove()
+        ChangeLog.of(era_file).stop_tracking()
         return None
     with _exclusive(era_file):
         dm.reload_suspended(name, table._replace(sectors=size // dm.SECTOR))

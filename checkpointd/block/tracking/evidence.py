@@ -1,4 +1,4 @@
-"""Detects writes to a volume that bypassed checkpointd, from its content and from the kernel's accounting."""
+"""Evidence of what a volume contains: samples of its content, and the kernel's accounting of writes to it."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ import os
 import stat
 import time
 import zlib
+from collections.abc import Mapping
+from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from checkpointd.util.proc import machine_boot
 
@@ -22,9 +24,48 @@ SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be r
 class ExtentSample(NamedTuple):
     """The checksum of one extent of a volume."""
 
-    offset: int  # bytes, a multiple of SAMPLE_BYTES
+    offset: int  # bytes
     length: int  # bytes
     crc: int
+
+
+class Integrity(Enum):
+    """Whether a volume has what was last written to it through checkpointd."""
+
+    INTACT = auto()
+    MODIFIED = auto()
+    UNKNOWN = auto()  # the volume, or its journal or change log, is missing, restored or unreadable
+
+
+class VolumeEvidence(NamedTuple):
+    """What a host's journal or change log shows about one of its volumes."""
+
+    integrity: Integrity
+    samples: tuple[ExtentSample, ...] = ()  # of acknowledged writes, which every later copy has or has overwritten
+    sessions: tuple[str, ...] = ()  # in which the volume was synced (baseline.py): identifiers, or prefixes of them
+
+
+NO_EVIDENCE: Final = VolumeEvidence(Integrity.UNKNOWN)
+INTACT: Final = VolumeEvidence(Integrity.INTACT)
+MODIFIED: Final = VolumeEvidence(Integrity.MODIFIED)
+
+Extents: TypeAlias = Mapping[str, tuple[tuple[int, int], ...]]  # offsets and lengths in bytes, by disk
+
+
+class Reading(NamedTuple):
+    """What one host has at an extent that another host has sampled."""
+
+    offset: int  # bytes
+    length: int  # bytes
+    crc: int | None  # None: unreadable
+    written: bool  # the change log shows its region as dirty
+
+
+class ContentReport(NamedTuple):
+    """The readings of one disk."""
+
+    readings: tuple[Reading, ...]
+    since: str = ""  # see ChangeRecord.since
 
 
 class Stamp(NamedTuple):
@@ -32,6 +73,8 @@ class Stamp(NamedTuple):
 
     boot: str  # machine_boot()
     counter: int  # a file's ctime in ns, or the sectors written to a block device since the boot
+    mtime_ns: int = 0  # of a file
+    size: int = 0  # of a file, in bytes
 
 
 def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
@@ -47,8 +90,9 @@ def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSampl
     samples = []
     try:
         for offset, length in extents:
-            with mmap.mmap(-1, -(-length // SAMPLE_BYTES) * SAMPLE_BYTES) as buffer:
-                content = buffer[: min(length, os.preadv(fd, [buffer], offset))]
+            skip = offset % SAMPLE_BYTES
+            with mmap.mmap(-1, -(-(skip + length) // SAMPLE_BYTES) * SAMPLE_BYTES) as buffer:
+                content = buffer[skip : min(skip + length, os.preadv(fd, [buffer], offset - skip))]
             if content:
                 samples.append(ExtentSample(offset, len(content), zlib.crc32(content)))
     finally:
@@ -75,7 +119,7 @@ def stamp(volume: Path) -> Stamp:
     """Return the current stamp of a volume. Raises OSError."""
     status = volume.stat()
     if not stat.S_ISBLK(status.st_mode):
-        return Stamp(machine_boot(), status.st_ctime_ns)
+        return Stamp(machine_boot(), status.st_ctime_ns, status.st_mtime_ns, status.st_size)
     counters = Path(f"/sys/dev/block/{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}/stat").read_bytes().split()
     written, discarded = counters[6], counters[13]  # Documentation/block/stat.rst
     return Stamp(machine_boot(), int(written) + int(discarded))
@@ -93,6 +137,16 @@ def written_since(volume: Path, then: Stamp, *, closed: bool) -> bool:
     if volume.is_block_device():
         return now.counter > 0
     return now.counter != then.counter if closed else now.counter > booted_ns()
+
+
+def only_metadata_changed(volume: Path, then: Stamp) -> bool:
+    """Return whether a change of a volume's stamp has a cause other than a write: a file was renamed, grown or given
+    other permissions, or a block device was activated again. Raises OSError.
+    """
+    now = stamp(volume)
+    if volume.is_block_device():
+        return now.counter == 0
+    return now.mtime_ns == then.mtime_ns or now.size > then.size
 
 
 def booted_ns() -> int:

@@ -567,7 +567,7 @@ class LocalHost:
     def _volumes(self, info: DomainInfo) -> Hashable:
         """Return a value that changes with the guest's volumes, and with their entries in its record."""
         record = self.records.load(info.uuid)
-        return record.volumes, record.conflict, tuple(start_gate.probe_running(self.hypervisor.volume_paths(info)))
+        return record.volumes, record.conflict, tuple(start_gate.probe_paths(self.hypervisor.volume_paths(info)))
 
     def _check_vacant(self, info: DomainInfo, owner: Host) -> Problem | None:
         if owner.id == self._host.id:

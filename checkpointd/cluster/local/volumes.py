@@ -58,7 +58,7 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, 
             allocation.create(temporary, info.disks[disk])
             undo.callback(allocation.remove, temporary)
             renames[temporary] = path
-            identity = start_gate.probe_running({disk: temporary})[0].identity
+            identity = start_gate.probe_paths({disk: temporary})[0].identity
             new.append(VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk))
         if new:
             undo.callback(_restore, records, before, new)
@@ -74,7 +74,7 @@ def _take(
     records: OwnershipStore, record: Ownership, info: DomainInfo, disk: str, path: Path, *, overwrite: bool, named: bool
 ) -> VolumeRecord | None:
     """Return the new entry of an existing volume; None: it needs none. `named`: its name makes it this guest's."""
-    identity, known = start_gate.probe_running({disk: path})[0].identity, record.volume(str(path))
+    identity, known = start_gate.probe_paths({disk: path})[0].identity, record.volume(str(path))
     assigned = known is not None and known.identity == identity
     if known is not None and assigned and known.content is not VolumeContent.UNKNOWN:
         return None
@@ -129,7 +129,7 @@ def purge(records: OwnershipStore, uuid: str) -> list[str]:
                 "`checkpointd disk list`."
             )
         # A replacement at the same path is not the replica.
-        present = start_gate.probe_running({each.path: Path(each.path) for each in replicas})
+        present = start_gate.probe_paths({each.path: Path(each.path) for each in replicas})
         same = [Path(each.path) for each, now in zip(replicas, present, strict=True) if each.identity == now.identity]
         for path in same:
             start_gate.require_unused(path)

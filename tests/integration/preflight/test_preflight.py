@@ -158,7 +158,7 @@ def test_start_gate_query_reports_replica_and_running_guest(pair: Pair, guest: G
     record = Ownership(guest.info.uuid, peer=PeerAddress("127.0.0.1", secondary.ports[0], public.decode()))
 
     def objection() -> str | None:
-        refusal = start_gate.query_peer(OwnershipStore(state_dir), record)
+        refusal = start_gate.query_peer(OwnershipStore(state_dir), record, {})
         return refusal.code if refusal else None
 
     assert objection() is None

@@ -184,7 +184,7 @@ def test_volume_error_during_sync_ends_protection_with_reason(
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(DirectFile, "write", fail)
-    engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, SIZE)))
+    engine.send(engine.frames(1, {}, writes=zeroed(0, 0, SIZE)))
     assert "Input/output error" in engine.wait(m.ResyncRequest).reason
     again = lab.engine(session=8, info=GUEST)
     assert "Input/output error" in again.wait(m.Refused).text

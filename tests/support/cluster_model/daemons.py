@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import EngineReport, EngineState, ReplicaReport, ReplicaState
 from checkpointd.ha import arbiter
+from checkpointd.ha.containment import compare
 from checkpointd.ha.ownership import FailoverPhase, Lineage, VolumeContent
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
@@ -214,7 +215,8 @@ class Secondary(Process):
         """Reply to the owner's start gate."""
         self._load_record()
         record, replica = self.host.record, self.machine is not None and self.machine.has_replica
-        refusal = arbiter.objection(record, source, running=self.host.domain is not None, replica=replica, term=term)
+        disks = compare(record, [self.host.probe], source, {})
+        refusal = arbiter.objection(record, disks, running=self.host.domain is not None, replica=replica, term=term)
         if refusal is None and admits(record, key, term):
             self._handle(ev.BootPermitted(term))
         return refusal
@@ -260,7 +262,8 @@ class Secondary(Process):
         host, engine, session = self.host, message.sender, message.session
         if self.machine is None or not admits(host.record, engine.host.member.key, engine.term):
             return
-        refusal = arbiter.may_overwrite(host.record, engine.lineage, [host.probe], created=True)
+        comparison = compare(host.record, [host.probe], engine.lineage, {})
+        refusal = arbiter.may_overwrite(host.record, [host.probe], comparison, created=True)
         self.simulation.require(refusal is None, f"{host} refuses to be overwritten: {refusal}")
         old = self._hellos.get(self.machine.session.number or 0)
         repeated, self._hellos[session] = session in self._hellos, engine

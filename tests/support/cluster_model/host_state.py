@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from checkpointd.block.tracking.evidence import INTACT
 from checkpointd.cluster.schema import Host
 from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.util.problem import Problem
 from tests.support.cluster_model.simulation import UUID, Domain
@@ -43,7 +45,7 @@ class HostState:
 
     @property
     def probe(self) -> VolumeProbe:
-        return VolumeProbe("xvda", "/dev/vg/web", self.name, blank=not self.record.volumes)
+        return VolumeProbe("xvda", "/dev/vg/web", self.name, blank=not self.record.volumes, evidence=INTACT)
 
     def volume(self, content: VolumeContent) -> VolumeRecord:
         return VolumeRecord(self.probe.path, self.probe.identity, content, self.probe.disk)

@@ -34,7 +34,7 @@ def no_record() -> OverwriteCheck:
     return cast(
         "OverwriteCheck",
         SimpleNamespace(
-            begin=lambda hello, _address, disks: disks.begin(hello.info, hello.term, hello.first_epoch),
+            begin=lambda hello, _address, disks, _content: disks.begin(hello.info, hello.term, hello.first_epoch),
             end=lambda **_: None,
         ),
     )

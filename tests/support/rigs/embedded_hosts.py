@@ -5,13 +5,15 @@ from __future__ import annotations
 import itertools
 import shutil
 import subprocess
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from checkpointd.demo.rig import PATIENCE, Rig
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.errors import OwnershipError, SplitBrainError
 from checkpointd.util.spawn import module_command
 from tests.support.processes import until, wait_exited
 from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT, wait_booted
@@ -141,3 +143,40 @@ class Host(Rig):
         shutil.rmtree(self.state)
         if backup:
             shutil.copytree(backup, self.state)
+
+
+Hosts = tuple[Host, Host]
+
+
+@contextmanager
+def two_hosts(directory: Path) -> Iterator[Hosts]:
+    keys, address = directory / "keys", f"127.0.0.1:{Rig.udp_port()}"
+    keys.mkdir(mode=0o700)
+    with (
+        Host(directory / "a", "primary", keys, address) as alpha,
+        Host(directory / "b", "secondary", keys, address) as beta,
+    ):
+        yield alpha, beta
+
+
+def protected(alpha: Host, beta: Host, *, timeout: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
+    """Return guest, primary and secondary."""
+    secondary, guest = beta.start_secondary(timeout), alpha.boot(disk=disk)
+    primary = alpha.protect(beta)
+    if disk != "0B":
+        alpha.write("old")
+    return guest, primary, secondary
+
+
+def assert_refused(guest: Daemon, hint: str) -> None:
+    assert guest.process.poll() == OwnershipError.exit_code, f"the guest has started\n{guest.tail()}"
+    assert hint in guest.log.read_text()
+
+
+def assert_split_brain(source: Host, target: Host, kept: str) -> None:
+    primary = source.try_protect(target)
+    if primary.process.poll() is None:  # it was accepted, and acknowledged writes reach the volume later
+        until(lambda: not target.has(kept), "the resync that should have been refused")
+    assert target.has(kept), "the only copy was overwritten"
+    assert primary.process.poll() == SplitBrainError.exit_code, primary.tail()
+    assert f"checkpointd discard {NAME}" in primary.tail() or f"checkpointd discard {UUID}" in primary.tail()

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.block.superblock import EpochId, journal_of
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.block.tracking.era_map import EraMapFormat
 from checkpointd.block.volume import identity
 from checkpointd.block.write_set import WriteSet
 from checkpointd.ha import start_gate
@@ -44,9 +46,11 @@ class OwnedHost:
         self.records.update(WEB, change)
 
     def boot(self, patience: float = 0.0) -> None:
-        """Take a new domain of the guest through the start gate."""
+        """Take a new domain of the guest through the start gate, and stop it cleanly."""
         domain = f"domain {next(self._domains)}"
         start_gate.admit(self.records, WEB, "web", domain, {"xvda": self.image}, patience=patience)
+        log = ChangeLog(self.state_dir, WEB, "xvda")
+        log.stop(log.start(self.image, SIZE, EraMapFormat.FLAT), self.image)
 
     def protect(self, port: int = 7070) -> None:
         """Boot the guest, and store what its primary stores."""

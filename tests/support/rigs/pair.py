@@ -35,6 +35,7 @@ from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
+from checkpointd.primary.disk.content import read_content
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.service import PrimaryService
@@ -429,6 +430,7 @@ class Engine:
                 ),
                 Tapped(domain, self._table.address if tap else domain.table, info or domain.info),
                 volumes=opened,
+                read_content=partial(read_content, records, domain, opened),
                 term=record.term,
                 generations=record.generations,
                 first_epoch=block.start,

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 import zmq
 
+from checkpointd.block.tracking.evidence import ContentReport, Reading
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
@@ -251,20 +252,21 @@ class ScriptedEngine:
         tail: bytes = TAIL,
         generations: tuple[str, ...] = ("first",),
         first_epoch: int = 1,
+        answers_content: bool = True,
     ) -> None:
         """`static`: the records at the start of its stream. `tail`: those at the end of each epoch."""
         endpoint = Endpoint("127.0.0.1", keys.trusted().get("beta", keys.own().public), *ports)
         self.got: list[m.Message] = []
         self.fatal: list[BaseException] = []
         self.session, self.term = session, term
-        self.tail = tail
         self._has_disks = bool(info.disks)
+        self.tail, self.answers_content = tail, answers_content
         self.control = ControlLink(
             context,
             endpoint,
             keys.own(),
             heartbeat_s=0.02,
-            deliver=self.got.append,
+            deliver=self._deliver,
             on_error=self.fatal.append,
             on_fatal=self.fatal.append,
         )
@@ -273,6 +275,15 @@ class ScriptedEngine:
         self.control.hello(
             m.Hello(session, term, info, 10**8, SEED, static, first_epoch, resume=resume, generations=generations)
         )
+
+    def _deliver(self, message: m.Message) -> None:
+        self.got.append(message)
+        if isinstance(message, m.ContentRequest) and self.answers_content:  # as if the guest had rewritten everything
+            content = {
+                disk: ContentReport(tuple(Reading(*extent, 0, written=True) for extent in extents))
+                for disk, extents in message.extents.items()
+            }
+            self.control.send(m.ContentReply(content))
 
     def wait(self, kind: type[m.Message], count: int = 1) -> Any:
         def found() -> list[m.Message]:

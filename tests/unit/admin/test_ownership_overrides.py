@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import Mock
@@ -44,7 +45,7 @@ def host(tmp_path: Path) -> OwnedHost:
 @pytest.fixture(autouse=True)
 def hypervisor(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """A Xen host, without domains unless the test sets some."""
-    made = Mock(domains=list)
+    made = Mock(open_volumes=lambda _: nullcontext({}), domains=list)
     monkeypatch.setattr(ownership_overrides, "choose_hypervisor", lambda *_: made)
     return made
 

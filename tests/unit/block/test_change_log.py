@@ -12,8 +12,9 @@ import pytest
 from checkpointd.block.superblock import EpochId
 from checkpointd.block.tracking import era_map, evidence
 from checkpointd.block.tracking.baseline import REGION_BYTES, REGIONS_MAX, Baseline, SyncPoints, decompress, difference
-from checkpointd.block.tracking.change_log import ChangeLog, modified_offline
+from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.block.tracking.era_map import EraMapFormat
+from checkpointd.block.tracking.evidence import NO_EVIDENCE, Integrity
 from checkpointd.block.tracking.tracker import Tracker
 from checkpointd.native import write_log
 from checkpointd.primary.disk.tracking import HORIZON, ChangeTracking
@@ -81,7 +82,9 @@ class Host:
         return self.log.baseline(self.era_file, self.tracker().read)
 
     def modified(self) -> bool:
-        return modified_offline(self.state, "uuid", "xvda", self.volume)
+        integrity = self.log.inspect(self.volume).integrity
+        assert integrity is not Integrity.UNKNOWN
+        return integrity is Integrity.MODIFIED
 
 
 def overwrite(path: Path, offset: int, data: bytes) -> None:
@@ -186,6 +189,8 @@ def test_baseline_after_an_offline_fault_is_none(host: Host, fault: str, as_seco
     if clean:
         host.log.stop(host.era_file, host.volume)
     FAULTS[fault](host)
+    if not fault.startswith("volume"):
+        assert host.log.inspect(host.volume) == NO_EVIDENCE
     if as_secondary:
         assert host.log.reopen(host.volume) is None
     else:
@@ -198,11 +203,43 @@ def test_baseline_after_an_offline_write_outside_all_samples_is_none(host: Host,
     if clean:
         host.log.stop(host.era_file, host.volume)
     host.write_offline(9)
+    assert host.modified()
     assert host.log.reopen(host.volume) is None
 
 
 def test_written_since_a_crash_in_an_earlier_boot_is_true_for_a_file_changed_in_this_boot(host: Host) -> None:
     assert evidence.written_since(host.volume, evidence.Stamp("earlier boot", 0), closed=False)
+
+
+@pytest.mark.parametrize(
+    "change", [lambda path: path.chmod(0o640), lambda path: os.truncate(path, 2 * SIZE)], ids=["chmod", "growth"]
+)
+def test_report_after_a_change_of_metadata_still_has_the_written_regions(
+    host: Host, change: Callable[[Path], None]
+) -> None:
+    host.log.stop(host.era_file, host.volume)
+    change(host.volume)
+    assert not host.modified()
+    host.start()
+    assert written(host) == (A, [5])
+
+
+def test_report_has_no_written_region_without_a_log_and_all_without_tracking(host: Host) -> None:
+    host.log.stop_tracking()
+    assert written(host) == ("", [*range(REGIONS)])
+    host.log.remove()
+    assert written(host) == ("", [])
+
+
+def test_report_reads_single_sectors_and_nothing_beyond_the_volume(host: Host) -> None:
+    overwrite(host.volume, 1536, b"x" * 512)
+    readings = host.log.report(host.volume, [(1536, 512), (SIZE, 512)]).readings
+    assert [each.crc for each in readings] == [zlib.crc32(b"x" * 512), None]
+
+
+def written(host: Host) -> tuple[str, list[int]]:
+    report = host.log.report(host.volume, [(region * REGION_BYTES, 512) for region in range(REGIONS)])
+    return report.since, [region for region, each in enumerate(report.readings) if each.written]
 
 
 def test_advance_by_an_engine_of_an_earlier_run_is_ignored(host: Host) -> None:
@@ -212,7 +249,7 @@ def test_advance_by_an_engine_of_an_earlier_run_is_ignored(host: Host) -> None:
     assert dirty(host.baseline()) == [5]
 
 
-def test_modified_offline_is_true_only_for_changed_content_after_a_clean_stop(host: Host) -> None:
+def test_inspect_is_modified_only_for_changed_content_after_a_clean_stop(host: Host) -> None:
     host.log.stop(host.era_file, host.volume)
     host.start()  # a run without writes keeps the regions of the fingerprint
     host.log.stop(host.era_file, host.volume)
@@ -226,7 +263,7 @@ def test_modified_offline_is_true_only_for_changed_content_after_a_clean_stop(ho
 
 
 @pytest.mark.parametrize("rebooted", [False, True], ids=["guest-crash", "host-crash"])
-def test_modified_offline_after_a_crash_is_true_if_only_a_dirty_region_has_changed(
+def test_inspect_after_a_crash_is_modified_if_only_a_dirty_region_has_changed(
     host: Host, monkeypatch: pytest.MonkeyPatch, rebooted: bool
 ) -> None:
     if rebooted:
@@ -236,7 +273,7 @@ def test_modified_offline_after_a_crash_is_true_if_only_a_dirty_region_has_chang
     assert host.modified()
 
 
-def test_modified_offline_before_the_host_booted_is_true_if_a_clean_region_has_changed(
+def test_inspect_before_the_host_booted_is_modified_if_a_clean_region_has_changed(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copyfile(host.backup, host.volume)
@@ -247,8 +284,7 @@ def test_modified_offline_before_the_host_booted_is_true_if_a_clean_region_has_c
 def reboot_after_last_write(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     booted_ns = host.volume.stat().st_ctime_ns
     monkeypatch.setattr(evidence, "booted_ns", lambda: booted_ns)
-    for module in ("change_log", "evidence"):
-        monkeypatch.setattr(f"checkpointd.block.tracking.{module}.machine_boot", lambda: "a later boot")
+    monkeypatch.setattr(evidence, "machine_boot", lambda: "a later boot")
 
 
 def test_tracking_clears_regions_only_after_a_later_epoch_is_synced(host: Host) -> None:

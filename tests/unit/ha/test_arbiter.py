@@ -13,8 +13,10 @@ from itertools import count
 
 import pytest
 
-from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import Ancestry, RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.block.tracking.evidence import INTACT, MODIFIED, NO_EVIDENCE
+from checkpointd.ha import arbiter, containment
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.ha.containment import Reason, VolumeProbe, compare
 from checkpointd.ha.ownership import (
     OVERRIDE_TERM_STEP,
     FailoverPhase,
@@ -30,7 +32,8 @@ from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1")
+DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=INTACT)
+COPIED = replace(DISK, path="/copy", identity="2")
 OWN = VolumeRecord(DISK.path, DISK.identity, VolumeContent.GUEST, DISK.disk)
 COPY = replace(OWN, content=VolumeContent.REPLICA)
 NEW = Ownership(WEB, name="web")
@@ -52,6 +55,10 @@ STEPS = 80  # events in one history; enough for several failovers
 
 def reason(refusal: Problem | None) -> str | None:
     return refusal.code if refusal else None
+
+
+def may_overwrite(record: Ownership, source: Lineage, volumes: list[VolumeProbe], *, created: bool) -> Problem | None:
+    return arbiter.may_overwrite(record, volumes, compare(record, volumes, source, {}), created=created)
 
 
 STARTS: dict[str, tuple[Ownership, StartAttempt, Problem | None, RefusalCode | None]] = {
@@ -76,8 +83,31 @@ STARTS: dict[str, tuple[Ownership, StartAttempt, Problem | None, RefusalCode | N
     "restored record": (ENDED.restored(), BOOT, None, RefusalCode.RESTORED),
     "discarded": (ENDED.discarded(), BOOT, None, RefusalCode.NOT_OWNER),
     "replaced volume": (ENDED, StartAttempt("d", [replace(DISK, identity="2")]), None, RefusalCode.VOLUME_CHANGED),
-    "modified volume": (ENDED, StartAttempt("d", [replace(DISK, modified=True)]), None, RefusalCode.VOLUME_CHANGED),
-    "blank replacement": (ENDED, StartAttempt("d", [replace(DISK, identity="2", blank=True)]), None, None),
+    "modified volume": (ENDED, StartAttempt("d", [replace(DISK, evidence=MODIFIED)]), None, RefusalCode.VOLUME_CHANGED),
+    "blank replacement": (
+        ENDED,
+        StartAttempt("d", [replace(DISK, identity="2", blank=True)]),
+        None,
+        RefusalCode.VOLUME_CHANGED,
+    ),
+    "no change log": (
+        ENDED,
+        StartAttempt("d", [replace(DISK, evidence=NO_EVIDENCE)]),
+        None,
+        RefusalCode.VOLUME_UNVERIFIED,
+    ),
+    "copy at another path": (ENDED, StartAttempt("d", [COPIED]), None, RefusalCode.VOLUME_CHANGED),
+    "accepted copy": (ENDED.accepted(), StartAttempt("d", [COPIED]), None, None),
+    "volume of another disk": (
+        ENDED,
+        StartAttempt("d", [replace(DISK, disk="xvdb")]),
+        None,
+        RefusalCode.VOLUME_CHANGED,
+    ),
+    "renamed volume": (ENDED, StartAttempt("d", [replace(DISK, path="/new")]), None, None),
+    "added disk": (ENDED, StartAttempt("d", [VolumeProbe("xvdb", "/new", "2")]), None, None),
+    "peer without a record": (ENDED, BOOT, Problem(RefusalCode.PEER_UNKNOWN, ""), RefusalCode.PEER_UNKNOWN),
+    "protection ended, broken replica": (ENDED, BOOT, Problem(RefusalCode.PEER_UNVERIFIED, ""), None),
 }
 
 
@@ -88,6 +118,7 @@ def test_may_start_each_case_has_its_reason(case: str) -> None:
     assert reason(refusal) is expected
     if refusal and peer in (None, UNREACHABLE):
         command = "switchover web`" if refusal.code == RefusalCode.MIGRATION else "web --force`"
+        command = "disk accept web`" if refusal.code.startswith("volume-") else command
         assert command in str(refusal), "it names the command to use instead"
 
 
@@ -97,26 +128,6 @@ def test_must_query_peer_only_for_a_new_domain_with_a_known_secondary() -> None:
     assert not arbiter.must_query_peer(PROTECTED, StartAttempt(PROTECTED.domain))
     assert not arbiter.must_query_peer(PROMOTED, BOOT)
     assert not arbiter.must_query_peer(PROTECTED.standalone(3, inherit=True), BOOT)
-
-
-@pytest.mark.parametrize(
-    ("target", "source", "expected"),
-    [
-        ("ab", "ab", Ancestry.ANCESTOR),
-        ("ab", "bcd", Ancestry.ANCESTOR),
-        ("abc", "ab", Ancestry.DESCENDANT),
-        ("abc", "abd", Ancestry.DIVERGED),
-        ("ab", "cd", Ancestry.UNRELATED),
-        ("", "ab", Ancestry.UNRELATED),
-        ("ab", "", Ancestry.UNRELATED),
-    ],
-)
-def test_ancestry_follows_generations(target: str, source: str, expected: Ancestry) -> None:
-    assert arbiter.ancestry(Lineage(tuple(target)), Lineage(tuple(source))) is expected
-
-
-def test_ancestry_same_domain_with_a_lost_record_is_ancestor() -> None:
-    assert arbiter.ancestry(PRIMARY, Lineage(("new",), PRIMARY.domain)) is Ancestry.ANCESTOR
 
 
 def test_generations_after_many_boots_fit_a_message() -> None:
@@ -129,7 +140,8 @@ def test_generations_after_many_boots_fit_a_message() -> None:
 @pytest.mark.parametrize(
     ("record", "running", "replica", "expected"),
     [
-        (NEW, False, False, None),
+        (NEW, False, False, RefusalCode.PEER_UNKNOWN),
+        (STANDBY.restored(), False, False, RefusalCode.PEER_UNKNOWN),
         (STANDBY.without_replica(), False, False, None),
         (PROMOTED.discarded(), False, False, None),
         (STANDBY, False, True, RefusalCode.REPLICA),
@@ -141,7 +153,8 @@ def test_generations_after_many_boots_fit_a_message() -> None:
 def test_objection_to_a_boot_of_the_old_primary(
     record: Ownership, expected: RefusalCode | None, *, running: bool, replica: bool
 ) -> None:
-    assert reason(arbiter.objection(record, Lineage(PRIMARY.generations), running=running, replica=replica)) is expected
+    disks = compare(record, [DISK], Lineage(PRIMARY.generations), {})
+    assert reason(arbiter.objection(record, disks, running=running, replica=replica)) is expected
 
 
 ASSIGNED = NEW.with_volumes([replace(OWN, content=VolumeContent.UNKNOWN)])
@@ -153,7 +166,7 @@ OVERWRITES: dict[str, tuple[Ownership, VolumeProbe, bool, RefusalCode | None]] =
     "unknown data in a file": (NEW, DISK, True, RefusalCode.SPLIT_BRAIN),
     "assigned and blank": (ASSIGNED, replace(DISK, blank=True), False, None),
     "assigned with data": (ASSIGNED, DISK, False, RefusalCode.SPLIT_BRAIN),
-    "modified": (STANDBY, replace(DISK, modified=True), False, RefusalCode.SPLIT_BRAIN),
+    "modified": (STANDBY, replace(DISK, evidence=MODIFIED), False, RefusalCode.SPLIT_BRAIN),
     "restored record": (STANDBY.restored(), DISK, False, RefusalCode.SPLIT_BRAIN),
     "newer": (PROMOTED, DISK, False, RefusalCode.SPLIT_BRAIN),
     "newer, at another path": (PROMOTED, VolumeProbe("xvda", "/other", "", blank=True), True, RefusalCode.SPLIT_BRAIN),
@@ -166,15 +179,15 @@ OVERWRITES: dict[str, tuple[Ownership, VolumeProbe, bool, RefusalCode | None]] =
 @pytest.mark.parametrize("case", OVERWRITES)
 def test_may_overwrite_each_case_has_its_reason(case: str) -> None:
     record, probe, created, expected = OVERWRITES[case]
-    assert reason(arbiter.may_overwrite(record, PRIMARY, [probe], created=created)) is expected
+    assert reason(may_overwrite(record, PRIMARY, [probe], created=created)) is expected
 
 
 def test_may_overwrite_disk_detached_before_a_failover_is_a_split_brain() -> None:
     """The new owner's generations descend from this host's, but it has never had that disk."""
     old = BOOTED.protected_by(PeerAddress("beta"), [])
     source = Lineage(PROMOTED.generations)
-    assert arbiter.may_overwrite(PROTECTED, source, [DISK], created=False) is None
-    assert reason(arbiter.may_overwrite(old, source, [DISK], created=False)) is RefusalCode.SPLIT_BRAIN
+    assert may_overwrite(PROTECTED, source, [DISK], created=False) is None
+    assert reason(may_overwrite(old, source, [DISK], created=False)) is RefusalCode.SPLIT_BRAIN
 
 
 # -------------------------------------------------------------------- the model
@@ -237,7 +250,8 @@ class World:
             return  # nothing but the operator can keep it from starting
         if queries and peer:
             facts = {"running": peer.running, "replica": peer.replica_of is not None}
-            objection = arbiter.objection(peer.record, host.source, **facts) if peer.up else UNREACHABLE
+            disks = compare(peer.record, [replace(DISK, blank=not peer.data)], host.source, {})
+            objection = arbiter.objection(peer.record, disks, **facts) if peer.up else UNREACHABLE
         refusal = arbiter.may_start(host.record, BOOT, objection)
         self.seen[refusal.code if refusal else "boot"] += 1
         if refusal is None:
@@ -259,13 +273,13 @@ class World:
             return
         host.record = host.record.protected_by(PeerAddress(target.name, 7070), ["xvda"])
         probes = [replace(DISK, blank=not target.data)]
-        if arbiter.may_overwrite(target.record, host.source, probes, created=False):
+        if may_overwrite(target.record, host.source, probes, created=False):
             self.seen["overwrite refused"] += 1
             if not self.careful and self.dice.random() < 0.7:
                 host.record = replace(host.record, secondary=Side.PEER if retries else None)
                 return
             target.record, target.discarded = target.record.discarded(), True
-            assert arbiter.may_overwrite(target.record, host.source, probes, created=False) is None
+            assert may_overwrite(target.record, host.source, probes, created=False) is None
         if target.discarded:
             target.data, target.discarded = set(), False
         assert target.data & self.acknowledged <= host.data, "acknowledged writes are overwritten"
@@ -366,7 +380,7 @@ def test_model_careless_operator_loses_no_acknowledged_write_without_discard(siz
     assert [outcome for outcome in outcomes if seen[outcome] < SEEDS // 20] == []
 
 
-MAY_START, ANCESTRY, STANDALONE = arbiter.may_start, arbiter.ancestry, Ownership.standalone
+MAY_START, ANCESTRY, STANDALONE = arbiter.may_start, containment.ancestry, Ownership.standalone
 
 
 def permitting(ignored: RefusalCode) -> Callable[[Ownership, StartAttempt, Problem | None], Problem | None]:
@@ -383,12 +397,12 @@ def test_model_gate_that_ignores_a_reason_is_detected(ignored: RefusalCode, monk
         play(2, careful=True)
 
 
-@pytest.mark.parametrize("ignored", [Ancestry.DESCENDANT, Ancestry.DIVERGED, Ancestry.UNRELATED])
+@pytest.mark.parametrize("ignored", [Reason.NEWER, Reason.BOTH_CHANGED, Reason.UNRELATED])
 def test_model_overwrite_of_a_copy_that_is_no_ancestor_is_detected(
-    ignored: Ancestry, monkeypatch: pytest.MonkeyPatch
+    ignored: Reason, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        arbiter, "ancestry", lambda *copies: Ancestry.ANCESTOR if ANCESTRY(*copies) is ignored else ANCESTRY(*copies)
+        containment, "ancestry", lambda *copies: None if ANCESTRY(*copies) is ignored else ANCESTRY(*copies)
     )
     with pytest.raises(AssertionError, match="acknowledged writes are overwritten"):
         play(3, careful=False)

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from checkpointd.block.tracking.evidence import INTACT
 from checkpointd.ha import arbiter, permits, start_gate
-from checkpointd.ha.arbiter import RefusalCode, StartAttempt, VolumeProbe
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.containment import Comparison, Reason, VolumeProbe, compare
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, PeerAddress, Side, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
@@ -27,7 +29,7 @@ PAIRED = FIRST.next("a", "b", Cause.STANDBY)
 ALONE = PAIRED.next("a", None, Cause.STANDBY)
 WON = PAIRED.next("b", None, Cause.FAILOVER)
 RETURNED = WON.next("a", None, Cause.RELINQUISH)
-PROBE = VolumeProbe("xvda", "/dev/web", "web")
+PROBE = VolumeProbe("xvda", "/dev/web", "web", evidence=INTACT)
 BOOT = StartAttempt("")
 
 
@@ -48,7 +50,8 @@ def promoted(standby: Ownership) -> Ownership:
 
 
 def overwrite(target: Ownership, source: Ownership) -> str | None:
-    refusal = arbiter.may_overwrite(target, Lineage(source.generations, "new"), [PROBE], created=False)
+    comparison = compare(target, [PROBE], Lineage(source.generations, "new"), {})
+    refusal = arbiter.may_overwrite(target, [PROBE], comparison, created=False)
     return refusal.code if refusal else None
 
 
@@ -182,7 +185,7 @@ def test_standby_objects_only_to_claim_replica_or_later_term() -> None:
     _, b = hosts()
 
     def objection(record: Ownership, term: int, *, replica: bool = False) -> str | None:
-        problem = arbiter.objection(record, Lineage(()), running=True, replica=replica, term=term)
+        problem = arbiter.objection(record, Comparison(Reason.UNRELATED), running=True, replica=replica, term=term)
         return problem.code if problem else None
 
     assert objection(b, 2) is None

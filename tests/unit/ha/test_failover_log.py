@@ -71,7 +71,7 @@ def test_record_round_trips_until_cleared(failovers: FailoverLog) -> None:
 def test_damaged_record_raises_with_remedy_only_for_its_guest(failovers: FailoverLog, text: str) -> None:
     failovers.begin(RECORD)
     failovers.records.path(UUID).write_text(text)
-    with pytest.raises(StateError, match="runs on one host only, then remove the file"):
+    with pytest.raises(StateError, match="Otherwise run `checkpointd discard"):
         failovers.load(UUID)
     assert failovers.unfinished() == []
 

@@ -7,15 +7,18 @@ import shutil
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.admin import ownership_overrides
 from checkpointd.ha import start_gate
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 from checkpointd.util.problem import Problem
 from tests.support import ROOT
@@ -94,6 +97,8 @@ def test_admit_session_that_begins_during_the_check_wins(host: OwnedHost) -> Non
 
 def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: OwnedHost) -> None:
     host.stand_by()
+    with host.replica() as store:  # synced for the failover, and not handed over yet
+        Baselines(host.state_dir, WEB).start_change_logs(store, {"xvda": host.image})
     failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.FEEDING, "boot")
     host.change(lambda old: replace(old.failed_over(2), failover=failover))
     host.boot()
@@ -101,14 +106,14 @@ def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: 
 
 
 @pytest.mark.usefixtures("peer")
-def test_admit_replaced_volume_is_refused_unless_blank_and_inherits_nothing(host: OwnedHost) -> None:
+def test_admit_replaced_volume_is_refused_until_accepted_and_inherits_nothing(host: OwnedHost) -> None:
     host.protect()
     before = host.record.generations
     host.image.rename(host.state_dir / "old.img")
     host.image.write_bytes(b"a backup")
     with pytest.raises(OwnershipError, match="was replaced or modified"):
         host.boot()
-    host.image.write_bytes(bytes(512))
+    ownership_overrides.accept(host.guest)
     host.boot()
     assert not set(before) & set(host.record.generations)
 
@@ -142,8 +147,43 @@ def test_admit_volume_in_use_is_refused(host: OwnedHost) -> None:
 def test_admit_damaged_record_is_refused(host: OwnedHost) -> None:
     host.boot()
     host.records.path(WEB).write_text("{")
-    with pytest.raises(StateError, match="then remove the file"):
+    with pytest.raises(StateError, match=f"checkpointd standalone {WEB} --force"):
         host.boot()
+
+
+ACCIDENTS: dict[str, Callable[[Path, Path], object]] = {
+    "missing": lambda file, _: file.unlink(),
+    "corrupt": lambda file, _: os.truncate(file, file.stat().st_size - 1),
+    "stale copy": lambda file, old: shutil.copyfile(old, file),
+    "stale hard link": lambda file, old: old.replace(file),
+}
+
+
+@pytest.mark.usefixtures("peer")
+@pytest.mark.parametrize("accident", ACCIDENTS)
+@pytest.mark.parametrize("pattern", ["guests/*.json", "disks/*.changes"])
+def test_admit_without_a_current_state_file_is_refused(host: OwnedHost, pattern: str, accident: str) -> None:
+    host.protect()
+    (file,) = host.state_dir.glob(pattern)
+    (old := host.state_dir / "old").hardlink_to(file)
+    host.boot()
+    ACCIDENTS[accident](file, old)
+    with pytest.raises((OwnershipError, StateError), match=r"checkpointd (standalone|disk accept)"):
+        host.boot()
+    assert ownership_overrides.find(host.state_dir, WEB, None, lambda _: True).record == host.record
+
+
+def test_admit_labelled_file_without_a_state_directory_is_refused(host: OwnedHost) -> None:
+    try:
+        os.setxattr(host.image, "user.test", b"")
+    except OSError:
+        pytest.skip("this file system has no extended attributes")
+    host.protect()
+    for folder in ("guests", "disks"):
+        shutil.rmtree(host.state_dir / folder)
+    with pytest.raises(OwnershipError, match="was lost, restored or copied"):
+        host.boot()
+    assert ownership_overrides.losses(host.guest) == [f"{host.image}: data of unknown origin"]
 
 
 def test_wait_blocked_reboot_is_reported_once(host: OwnedHost, peer: Mock, monkeypatch: pytest.MonkeyPatch) -> None:

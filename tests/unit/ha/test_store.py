@@ -241,7 +241,7 @@ def test_damaged_record_raises_and_names_file(tmp_path: Path, store: OwnershipSt
     assert callable(damage)
     path.write_bytes(damage(path.read_bytes()))
     for use in (store.load, store.reserve_epochs):
-        with pytest.raises(StateError, match=rf"{UUID}.json is damaged.*remove the file"):
+        with pytest.raises(StateError, match=rf"{UUID}.json is damaged.*checkpointd discard"):
             use(UUID)
     with pytest.raises(StateError, match="damaged"):
         put(store, NEW)

@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from checkpointd.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.block.tracking.evidence import ContentReport, Reading
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX
 from checkpointd.util.problem import Problem
@@ -29,6 +30,8 @@ from checkpointd.wire.messages import (
     ColoReport,
     ColoRequest,
     Committed,
+    ContentReply,
+    ContentRequest,
     End,
     EngineLost,
     EngineLostAck,
@@ -163,6 +166,8 @@ messages = st.one_of(
     ),
     st.builds(StartRequest, st.uuids().map(str), generations, text, st.booleans()),
     st.builds(StartReply, problems),
+    st.just(ContentRequest({"xvda": ((512, 512),)})),
+    st.just(ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)})),
     st.just(SwitchoverRequest()),
     st.builds(ColoRequest, i63),
     st.builds(
@@ -478,6 +483,8 @@ GOOD: dict[Kind, Message] = {
     Kind.MISSING: Missing(0, 0, ((0, 3), (9, 9))),
     Kind.CHECK_REQUEST: CheckRequest(INFO.uuid, INFO.name, INFO.host.boot_id),
     Kind.CHECK_REPLY: CHECK_REPLY,
+    Kind.CONTENT_REQUEST: ContentRequest({"xvda": ((512, 512),)}),
+    Kind.CONTENT_REPLY: ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)}),
     Kind.START_REQUEST: StartRequest(INFO.uuid, ("a", "b"), "boot 0 0 4"),
     Kind.START_REPLY: StartReply(Problem("stale", "text")),
 }

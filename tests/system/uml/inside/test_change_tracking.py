@@ -16,7 +16,8 @@ from checkpointd.block import dm, resize
 from checkpointd.block.mirror import MirroredDisks
 from checkpointd.block.tracking import dm_era, era_map
 from checkpointd.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
-from checkpointd.block.tracking.change_log import ChangeLog, modified_offline
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.block.tracking.evidence import Integrity
 from checkpointd.block.volume import loop_of
 from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
@@ -116,7 +117,7 @@ def test_writes_without_an_engine_stay_dirty_across_restarts(dom0: Dom0) -> None
     write(dom0.add(), 33_000)
     assert live(dom0.tracker()) == [2, 33_000, REGIONS - 1]
     dom0.remove()
-    assert not modified_offline(dom0.state_dir, UUID, "xvda", dom0.volume)
+    assert dom0.log.inspect(dom0.volume).integrity is Integrity.INTACT
     assert dirty(dom0.log.reopen(dom0.volume)) == [2, 33_000, REGIONS - 1]
 
 
@@ -148,7 +149,7 @@ def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0:
         assert (live(tracker), disks.write_log.written_after(0, closed)) == ([4], [4])
     dom0.remove()
     write(dom0.volume, 4)
-    assert modified_offline(dom0.state_dir, UUID, "xvda", dom0.volume)
+    assert dom0.log.inspect(dom0.volume).integrity is Integrity.MODIFIED
 
 
 def test_offline_write_to_a_clean_region_invalidates_the_change_log(dom0: Dom0) -> None:

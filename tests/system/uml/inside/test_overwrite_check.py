@@ -43,7 +43,7 @@ class SecondaryHost:
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), {"xl": config}, disks={"xvda": 1024})
         hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
         OverwriteCheck(OwnershipStore(self.folder / "state"), cast("Any", hypervisor), UUID).check(
-            info, Lineage(("a",)), ()
+            info, Lineage(("a",)), None
         )
 
 

@@ -43,7 +43,7 @@ class Standby:
         """Provide the volumes, and check that the secondary would write to them."""
         info = info or self.info
         with volumes.provided(self.hypervisor, self.records, info, overwrite=overwrite):
-            OverwriteCheck(self.records, self.hypervisor, info.uuid).check(info, Lineage(("g",)), ())
+            OverwriteCheck(self.records, self.hypervisor, info.uuid).check(info, Lineage(("g",)), None)
 
     def label(self, *contents: VolumeContent, owner: Side = Side.PEER) -> None:
         old = self.records.load(UUID).volumes

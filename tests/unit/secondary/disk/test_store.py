@@ -383,9 +383,7 @@ def test_batch_any_damaged_chunk_or_field_is_torn(size: int) -> None:
 def test_superblock_fits_maximum_number_of_disks() -> None:
     disks = {f"{place:064}": 1 << 50 for place in range(DISKS_MAX)}
     most = (1 << 63) - 1
-    block = Superblock(
-        most, DiskState.IN_USE, EpochId(most, most), disks, "f" * 32, b"?" * PACKED * DISKS_MAX, 2e9 / 1.1
-    )
+    block = Superblock(most, DiskState.IN_USE, EpochId(most, most), disks, "f" * 32, b"?" * PACKED, 2e9 / 1.1)
     block = replace(block, undo=UndoState.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
     assert Superblock.parse(block.render()) == block
 

@@ -1,0 +1,171 @@
+"""Decides whether another host's copy of a guest, the *source*, contains this host's copy. Pure.
+
+The host that would lose data calls compare(), before a resync overwrites its volumes and before the source boots. The
+result is *contained* only with positive evidence for each of these:
+
+    record    this host's last generation is among the source's (ownership.py)
+    volumes   each volume here still has what its journal or change log describes, so the record applies to it
+    content   the source has each sample of this host's last writes, or its guest has written to that region since
+
+The source supplies measurements, and no conclusion. Terms and epoch numbers never decide, because they repeat once a
+state directory is lost.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, StrEnum
+from typing import TYPE_CHECKING, NamedTuple
+
+from checkpointd.block.tracking.evidence import NO_EVIDENCE, Integrity
+from checkpointd.ha.ownership import TRACKED, VolumeContent, origin_of
+from checkpointd.util.domain_info import GENERATIONS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from checkpointd.block.tracking.evidence import ContentReport, Extents, VolumeEvidence
+    from checkpointd.ha.ownership import Lineage, Ownership
+
+
+class Verdict(StrEnum):
+    CONTAINED = "contained"  # the source has every acknowledged write of this copy
+    DIVERGED = "diverged"  # this copy has data that the source lacks
+    UNKNOWN = "unknown"  # evidence is missing
+
+
+class Reason(Enum):
+    """Why a copy is not contained, most conclusive first. The text continues "the secondary's copy"."""
+
+    NEWER = Verdict.DIVERGED, "is newer than the primary's"
+    BOTH_CHANGED = Verdict.DIVERGED, "and the primary's have both changed since they were last identical"
+    WRITES_MISSING = Verdict.DIVERGED, "has writes that are missing from the primary's volume, as after a restore"
+    NO_RECORD = Verdict.UNKNOWN, "is of unknown origin: no current ownership record describes it"
+    UNRELATED = Verdict.UNKNOWN, "has no history in common with the primary's (a clone, a restore, or a forced start)"
+    NOT_COMPARED = Verdict.UNKNOWN, "has not been compared with the primary's volume yet"
+    MODIFIED = Verdict.DIVERGED, "was replaced or modified outside checkpointd"
+    UNVERIFIED = Verdict.UNKNOWN, "cannot be verified: its volume, journal or change log is missing or damaged"
+    SOURCE_UNREADABLE = Verdict.UNKNOWN, "cannot be compared, because the primary's volume is unreadable"
+
+    def __init__(self, verdict: Verdict, text: str) -> None:
+        self.verdict, self.text = verdict, text
+
+
+class Comparison(NamedTuple):
+    """The result of compare()."""
+
+    reason: Reason | None = None  # None: contained
+    path: str = ""  # of the volume that `reason` applies to
+
+    @property
+    def verdict(self) -> Verdict:
+        return self.reason.verdict if self.reason else Verdict.CONTAINED
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeProbe:
+    """The current state of a volume of this host."""
+
+    disk: str  # the guest's name for it
+    path: str
+    identity: str  # "": it does not exist
+    blank: bool = False  # it has no data to lose
+    evidence: VolumeEvidence = NO_EVIDENCE
+
+
+def compare(
+    record: Ownership, volumes: Sequence[VolumeProbe], source: Lineage, content: Mapping[str, ContentReport]
+) -> Comparison:
+    """Return whether `source` contains this host's copy, which consists of `record` and `volumes`.
+
+    `content`: what the source has read at extents_of(volumes), by disk. With NOT_COMPARED, request that and call again.
+    """
+    found = [
+        Comparison(reason, volume.path)
+        for volume in volumes
+        for reason in _compare_volume(record, volume, source, content.get(volume.disk))
+    ]
+    # The record describes all volumes together, so it cannot take on another history for only some of them.
+    if reason := _compare_generations(record, source):
+        paths = {volume.path for volume in volumes}
+        others = (each.path for each in record.volumes if each.content in TRACKED and each.path not in paths)
+        found += [Comparison(reason, path) for path in others]
+    return next((each for reason in Reason for each in found if each.reason is reason), Comparison())
+
+
+def extents_of(volumes: Sequence[VolumeProbe]) -> Extents:
+    """Return what the source has to read for compare()."""
+    return {
+        volume.disk: tuple((sample.offset, sample.length) for sample in volume.evidence.samples)
+        for volume in volumes
+        if volume.evidence.samples
+    }
+
+
+def _compare_volume(
+    record: Ownership, volume: VolumeProbe, source: Lineage, report: ContentReport | None
+) -> Iterator[Reason]:
+    known = record.volume(volume.path)
+    same = known is not None and known.identity == volume.identity
+    if volume.blank or (known and same and known.content is VolumeContent.DISCARDED):
+        return
+    if known is None or known.content not in TRACKED or known.disk != volume.disk:
+        yield Reason.NO_RECORD
+    elif reason := _compare_generations(record, source):
+        yield reason
+    elif not same or volume.evidence.integrity is Integrity.MODIFIED:
+        yield Reason.MODIFIED
+    elif volume.evidence.integrity is not Integrity.INTACT:
+        yield Reason.UNVERIFIED
+    else:
+        final = known.content is VolumeContent.FINAL and source.generations[-1] == record.generations[-1]
+        yield from _compare_content(volume.evidence, report, final=final)
+
+
+def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, final: bool) -> Iterator[Reason]:
+    """`final`: this copy has the guest's shutdown, and the guest has not booted since, so no later write exists."""
+    readings = {(each.offset, each.length): each for each in report.readings} if report else {}
+    for sample in evidence.samples:
+        reading = readings.get((sample.offset, sample.length))
+        if report is None or reading is None:
+            yield Reason.NOT_COMPARED
+        elif reading.crc is None:
+            yield Reason.SOURCE_UNREADABLE
+        elif reading.crc != sample.crc:
+            # A sync with a third host has cleared the source's bitmap, so any region may have been written before it.
+            cleared = report.since != "" and not report.since.startswith(evidence.sessions)
+            if final or not (reading.written or cleared):
+                yield Reason.WRITES_MISSING
+
+
+# -------------------------------------------------------------------- generations
+
+
+def ancestry(ours: tuple[str, ...], theirs: tuple[str, ...]) -> Reason | None:
+    """Return why one list of generations is not an ancestor of another; None: it is one, or they are equal."""
+    if ours and ours[-1] in theirs:
+        return None
+    if theirs and theirs[-1] in ours:
+        return Reason.NEWER
+    return Reason.BOTH_CHANGED if set(ours) & set(theirs) else Reason.UNRELATED
+
+
+def compare_memory(ours: Lineage, source: Lineage) -> Reason | None:
+    """Return why `source` does not contain a replica of memory or a running guest; None: it does. A domain contains
+    every checkpoint of itself, whatever its host has recorded.
+    """
+    if ours.domain and ours.domain == source.domain:
+        return None
+    return ancestry(ours.generations, source.generations)
+
+
+def _compare_generations(record: Ownership, source: Lineage) -> Reason | None:
+    ours, theirs = record.generations, source.generations
+    if record.owner is None or not ours:
+        return Reason.NO_RECORD
+    reason = ancestry(ours, theirs)
+    # Every term of a cluster adds a generation, so the source may have dropped all common ones but its origin.
+    truncated = record.cluster is not None and reason is Reason.BOTH_CHANGED and len(theirs) == GENERATIONS_MAX
+    if truncated and set(ours) & set(theirs) == {origin_of(ours)} == {origin_of(theirs)}:
+        return None
+    return reason

@@ -1,0 +1,119 @@
+"""With real daemons: missing or stale evidence permits neither a boot past a newer copy nor an overwrite."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.util.errors import OwnershipError
+from tests.support.processes import until
+from tests.support.rigs.embedded_hosts import NAME, UUID, assert_refused, assert_split_brain, protected, two_hosts
+
+if TYPE_CHECKING:
+    from tests.support.rigs.embedded_hosts import Hosts
+
+
+@pytest.fixture
+def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
+    with two_hosts(short_tmp_path) as both:
+        yield both
+
+
+def test_restore_without_change_log_needs_accept_and_then_discard(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    backup = alpha.volume.read_bytes()
+    alpha.write("current")
+    assert alpha.run("disk", "accept", NAME).returncode != 0, "the guest is running"
+    alpha.shut_down(guest, primary)
+    next(alpha.state.glob("disks/*.changes")).unlink()
+    alpha.volume.write_bytes(backup)
+    assert_refused(alpha.try_boot(), f"checkpointd disk accept {NAME}")
+    assert beta.run("disk", "accept", NAME).returncode == OwnershipError.exit_code, "beta is not the owner"
+
+    assert str(alpha.volume) in alpha.do("disk", "accept", NAME)
+    alpha.boot()
+    assert alpha.read() == "old"
+    assert_split_brain(alpha, beta, "current")
+    beta.do("discard", NAME)
+    alpha.shut_down(alpha.protect(beta))
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
+
+
+def test_volume_restored_under_the_running_guest_does_not_overwrite_the_replica(hosts: Hosts) -> None:
+    """All records are in order, and the volume has its identity. Only its content differs."""
+    alpha, beta = hosts
+    _, primary, _ = protected(alpha, beta)
+    backup, log = alpha.volume.read_bytes(), ChangeLog(alpha.state, UUID, "disk")
+    alpha.write("current")
+    until(lambda: (record := log.load()) and 1 not in log.dirty_regions(record), "a change log without dirty regions")
+    assert primary.stop() == 0
+    alpha.volume.write_bytes(backup)
+    assert_split_brain(alpha, beta, "current")
+
+
+def test_rollback_that_its_own_host_cannot_detect_is_refused_by_the_peer(hosts: Hosts) -> None:
+    """As after the rollback of a snapshot with both the volume and the state directory."""
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    backup = alpha.volume.read_bytes()
+    alpha.write("current")
+    alpha.shut_down(guest, primary)
+    alpha.volume.write_bytes(backup)
+    alpha.patch(
+        "from checkpointd.block.tracking import evidence\n"
+        "evidence.matches, evidence.written_since = lambda *_: True, lambda *_, closed: False"
+    )
+    assert_refused(alpha.try_boot(), "has writes that are missing")
+    assert "has WRITES THAT ARE MISSING HERE" in alpha.do("standalone", NAME, "--force")
+    alpha.boot()
+    assert_split_brain(alpha, beta, "current")
+
+
+def test_replica_without_its_journal_is_not_overwritten(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    _, primary, _ = protected(alpha, beta)
+    assert primary.stop() == 0
+    until(lambda: beta.has("old"), "the flush")
+    next(beta.state.glob("disks/*.journal")).unlink()
+    alpha.write("unprotected")
+    assert_split_brain(alpha, beta, "old")
+
+
+def test_peer_without_a_current_record_objects_to_a_boot(hosts: Hosts) -> None:
+    """alpha's record shows a clean end of protection, and nothing of the move to beta."""
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    alpha.shut_down(guest, primary)
+    record, link = beta.state / f"guests/{UUID}.json", beta.directory / "link"
+    link.hardlink_to(record)
+    beta.do("failover", NAME, "--force")
+    guest = beta.boot()
+    beta.write("newer")
+    beta.shut_down(guest)
+    for accident in (
+        lambda: shutil.copyfile(link, record),
+        lambda: link.replace(record),
+        lambda: os.truncate(record, 10),
+        record.unlink,
+        beta.lose_state,
+    ):
+        accident()
+        assert_refused(alpha.try_boot(), "If the disks here are the current ones")
+    assert "Verified:     nothing" in alpha.do("standalone", NAME, "--force")
+
+
+def test_secondary_that_never_had_a_session_does_not_block_a_boot(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    guest = alpha.boot()
+    primary = alpha.start("primary", "primary", *alpha.primary_arguments(beta), "--no-metrics").ready()
+    alpha.shut_down(guest)
+    primary.wait()
+    beta.start_secondary()
+    alpha.boot()

@@ -1,0 +1,130 @@
+"""Only complete evidence on both hosts makes a copy contained."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import product
+
+import pytest
+
+from checkpointd.block.tracking.evidence import (
+    MODIFIED,
+    NO_EVIDENCE,
+    ContentReport,
+    ExtentSample,
+    Integrity,
+    Reading,
+    VolumeEvidence,
+)
+from checkpointd.ha import arbiter
+from checkpointd.ha.containment import Reason, Verdict, VolumeProbe, ancestry, compare, compare_memory, extents_of
+from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, Side, VolumeContent, VolumeRecord
+
+WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+SAMPLE = ExtentSample(4096, 512, crc=7)
+DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=VolumeEvidence(Integrity.INTACT, (SAMPLE,), ("ours",)))
+ENTRY = VolumeRecord(DISK.path, DISK.identity, VolumeContent.REPLICA, DISK.disk)
+RECORD = Ownership(WEB, 1, Side.PEER, generations=("a", "b"), domain="domain", volumes=(ENTRY,))
+SAME, LATER = Lineage(("a", "b"), "domain"), Lineage(("a", "b", "c"))
+
+
+def read(crc: int | None, *, written: bool = False, since: str = "ours-1", at: int = 4096) -> dict[str, ContentReport]:
+    return {"xvda": ContentReport((Reading(at, 512, crc, written),), since)}
+
+
+def labelled(content: VolumeContent) -> Ownership:
+    return replace(RECORD, volumes=(replace(ENTRY, content=content),))
+
+
+# Each kind of evidence, with the verdict if all other evidence is in order.
+CONTAINED, DIVERGED, UNKNOWN = Verdict
+RECORDS = {
+    "replica": (RECORD, CONTAINED),
+    "former owner": (labelled(VolumeContent.GUEST), CONTAINED),
+    "missing": (Ownership(WEB), UNKNOWN),
+    "restored": (RECORD.restored(), UNKNOWN),
+    "corrupt": (Ownership(WEB, owner=None), UNKNOWN),
+    "without generations": (replace(RECORD, generations=()), UNKNOWN),
+    "only assigned": (labelled(VolumeContent.UNKNOWN), UNKNOWN),
+    "of another disk": (replace(RECORD, volumes=(replace(ENTRY, disk="xvdb"),)), UNKNOWN),
+    "failed over": (RECORD.failed_over(2), DIVERGED),
+}
+VOLUMES = {
+    "intact": (DISK, CONTAINED),
+    "journal missing or corrupt": (replace(DISK, evidence=NO_EVIDENCE), UNKNOWN),
+    "journal or volume stale": (replace(DISK, evidence=MODIFIED), DIVERGED),
+    "replaced": (replace(DISK, identity="LVM-2"), DIVERGED),
+}
+SOURCES = {
+    "same": (SAME, CONTAINED),
+    "later": (LATER, CONTAINED),
+    "missing or corrupt": (Lineage((), "domain"), UNKNOWN),
+    "begun again": (Lineage(("x",), "domain"), UNKNOWN),
+    "stale": (Lineage(("a",), "domain"), DIVERGED),
+    "stale, then booted": (Lineage(("a", "x")), DIVERGED),
+}
+CONTENTS = {
+    "equal": (read(7), CONTAINED),
+    "overwritten by the guest": (read(8, written=True), CONTAINED),
+    "synced with a third host": (read(8, since="third-1"), CONTAINED),
+    "missing": ({}, UNKNOWN),
+    "of other extents": (read(7, at=0), UNKNOWN),
+    "unreadable": (read(None, written=True), UNKNOWN),
+    "stale": (read(8), DIVERGED),
+    "stale, without a change log": (read(8, since=""), DIVERGED),
+}
+
+
+def test_compare_all_combinations_of_evidence_permit_only_if_each_is_in_order() -> None:
+    owner = Ownership(WEB, 1, secondary=Side.PEER, peer=PeerAddress("beta", 7070))
+    for case in product(RECORDS, VOLUMES, SOURCES, CONTENTS):
+        record, volume, source, content = RECORDS[case[0]], VOLUMES[case[1]], SOURCES[case[2]], CONTENTS[case[3]]
+        faults = {each[1] for each in (record, volume, source, content)} - {CONTAINED}
+        found = compare(record[0], [volume[0]], source[0], content[0])
+        assert found.verdict in (faults or {CONTAINED}), case
+        assert bool(arbiter.may_overwrite(record[0], [volume[0]], found, created=True)) == bool(faults), case
+        objection = arbiter.objection(record[0], found, running=False, replica=False)
+        assert bool(arbiter.may_start(owner, arbiter.StartAttempt(""), objection)) == bool(faults), case
+
+
+def test_compare_blank_or_discarded_volume_is_contained_in_any_source() -> None:
+    for (source, _), (content, _) in product(SOURCES.values(), CONTENTS.values()):
+        assert compare(RECORD.discarded(), [DISK], source, content).verdict is CONTAINED
+        assert compare(Ownership(WEB), [replace(DISK, blank=True)], source, content).verdict is CONTAINED
+
+
+def test_compare_final_replica_needs_equal_content_until_the_next_boot() -> None:
+    final, rewritten = labelled(VolumeContent.FINAL), read(8, written=True)
+    assert compare(final, [DISK], SAME, rewritten).reason is Reason.WRITES_MISSING
+    assert compare(final, [DISK], LATER, rewritten).verdict is CONTAINED
+
+
+def test_compare_one_stale_disk_of_two_names_its_volume() -> None:
+    data = replace(DISK, disk="xvdb", path="/dev/vg/data", identity="LVM-2")
+    record = RECORD.with_volumes([VolumeRecord(data.path, data.identity, VolumeContent.REPLICA, data.disk)])
+    assert extents_of([DISK, data]) == {"xvda": ((4096, 512),), "xvdb": ((4096, 512),)}
+    assert compare(record, [DISK, data], SAME, read(7) | {"xvdb": read(8)["xvda"]}) == (
+        Reason.WRITES_MISSING,
+        data.path,
+    )
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "expected"),
+    [
+        ("ab", "ab", None),
+        ("ab", "bcd", None),
+        ("abc", "ab", Reason.NEWER),
+        ("abc", "abd", Reason.BOTH_CHANGED),
+        ("ab", "cd", Reason.UNRELATED),
+        ("", "ab", Reason.UNRELATED),
+        ("ab", "", Reason.UNRELATED),
+        ("", "", Reason.UNRELATED),
+    ],
+)
+def test_ancestry_follows_generations(ours: str, theirs: str, expected: Reason | None) -> None:
+    assert ancestry(tuple(ours), tuple(theirs)) is expected
+
+
+def test_compare_memory_same_domain_with_a_lost_record_is_contained() -> None:
+    assert compare_memory(SAME, Lineage(("new",), SAME.domain)) is None
