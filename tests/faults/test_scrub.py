@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterRig
 from checkpointd.demo.rig import PATIENCE, Rig
+from checkpointd.hypervisor.embedded import volume
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import SplitBrainError
 from tests.support.processes import until
 from tests.support.rigs.embedded_hosts import NAME, Host
@@ -52,6 +56,7 @@ def test_restored_volume_replaces_the_replica_only_after_discard(restored: Hosts
     alpha, beta = restored
     assert alpha.read() == VALUE, "the guest runs, and its output is not blocked"
     until(lambda: all("differ in MiB" in host.run("status").stdout for host in restored), "the report on both hosts")
+    assert alpha.try_protect(beta).process.poll() == SplitBrainError.exit_code
     assert beta.has(VALUE)
     beta.do("discard", NAME)
     alpha.shut_down(alpha.protect(beta))
@@ -68,3 +73,30 @@ def test_restored_volume_is_discarded_and_the_guest_boots_from_the_replica(resto
     alpha.start_secondary()
     beta.shut_down(beta.protect(alpha))
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
+
+
+def test_corrupt_volume_in_a_cluster_replaces_the_replica_only_after_discard(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (short_tmp_path / "sitecustomize.py").write_text(FAST_SCRUB)
+    monkeypatch.setenv("PYTHONPATH", str(short_tmp_path))
+    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "5s")  # an overloaded machine must not look like a lost host
+    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+    with ClusterRig(short_tmp_path, members=1) as rig:
+        alpha, beta, gamma = rig.hosts.values()
+        info = alpha.create_guest(NAME, "--memory", "2MiB", "--disk", "2MiB")
+        with closing(UdpTransport(str(info.config["address"]))) as transport:  # a blank replica has nothing to lose
+            client = KvClient(transport, "client", timeout=COMMAND_LIMIT)
+            client.set("key", VALUE)
+            client.save("key")
+        alpha.run("protect", NAME, "--standby", "beta")
+        source, replica, third = (volume.path_of(host.hypervisor.namespace, info.uuid) for host in rig.hosts.values())
+        overwrite(source, 1_500_000, b"corrupt")
+        until(lambda: third.exists() and b"corrupt" in third.read_bytes(), "the next standby", COMMAND_LIMIT)
+        assert b"corrupt" not in replica.read_bytes()
+        status = beta.call("status", "--exit-code")
+        assert status.returncode
+        assert "Split brain" in status.stdout
+        beta.run("discard", NAME, "--yes")
+        gamma.power_off()
+        until(lambda: replica.read_bytes() == source.read_bytes(), "the resync", COMMAND_LIMIT)
