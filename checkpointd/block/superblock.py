@@ -13,6 +13,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeAlias
 
 from checkpointd.util import codec
+from checkpointd.util.high_water import HighWaterMark
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -100,6 +101,13 @@ class Superblock:
 def journal_of(state_dir: Path, uuid: str) -> Path:
     """Return the path of a guest's disk journal in a state directory."""
     return state_dir / "disks" / f"{uuid}.journal"
+
+
+def mark_of(journal: Path) -> HighWaterMark:
+    """Return the mark of the numbers in a journal_of(). It is beside the ownership record, so that a restore of the
+    journal's folder does not include it.
+    """
+    return HighWaterMark(journal.parents[1] / "guests" / f"{journal.name}-mark")
 
 
 def read_superblock(journal: Path) -> Superblock | None:

@@ -43,7 +43,7 @@ class Reason(Enum):
     NO_RECORD = Verdict.UNKNOWN, "is of unknown origin: no current ownership record describes it"
     UNRELATED = Verdict.UNKNOWN, "has no history in common with the primary's (a clone, a restore, or a forced start)"
     NOT_COMPARED = Verdict.UNKNOWN, "has not been compared with the primary's volume yet"
-    MODIFIED = Verdict.DIVERGED, "was replaced or modified outside checkpointd"
+    MODIFIED = Verdict.DIVERGED, "or its journal was replaced or modified outside checkpointd"
     UNVERIFIED = Verdict.UNKNOWN, "cannot be verified: its volume, journal or change log is missing or damaged"
     SOURCE_UNREADABLE = Verdict.UNKNOWN, "cannot be compared, because the primary's volume is unreadable"
 

@@ -26,6 +26,7 @@ from checkpointd.util import codec
 from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
+from checkpointd.util.high_water import HighWaterMark
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -161,10 +162,7 @@ class OwnershipStore:
         # At least the time, so that the count also grows after the lock file was lost.
         update = max(_updates(path) + 1, time.time_ns())
         put(self._directory, path.name, lambda fd: _encode(record, self._identify(fd), update), files=self._files)
-        # Not synced: a count that is too low never invalidates the record.
-        with suppress(OSError), path.with_suffix(".lock").open("r+b") as lock:
-            lock.write(_with_checksum(b"%d" % update))
-            lock.truncate()
+        HighWaterMark(path.with_suffix(".lock")).write(path.stem, update)
 
     def remove(self, uuid: str) -> None:
         """Remove the record of a guest that was never protected. Raises OSError."""
@@ -296,12 +294,16 @@ class _RecordFile:
 
 def _encode(record: Ownership, file: str, update: int) -> bytes:
     """Return the content of a record's file."""
-    return _with_checksum(codec.dumps(_RecordFile(record, file, update)))
+    body = codec.dumps(_RecordFile(record, file, update))
+    return b"%s\n%s\n" % (body, hashlib.sha256(body).hexdigest().encode())
 
 
 def _decode(data: bytes, uuid: str) -> _RecordFile:
     """The inverse of _encode(). Raises ValueError."""
-    stored = codec.loads(_RecordFile, _verified(data))
+    body, _, checksum = data.partition(b"\n")
+    if checksum != hashlib.sha256(body).hexdigest().encode() + b"\n":
+        raise ValueError("wrong checksum")
+    stored = codec.loads(_RecordFile, body)
     if stored.record.uuid != uuid:
         raise ValueError(f"it is the record of {stored.record.uuid}")
     return stored
@@ -309,19 +311,4 @@ def _decode(data: bytes, uuid: str) -> _RecordFile:
 
 def _updates(record: Path) -> int:
     """Return the last _RecordFile.update that a record's lock file has; 0: none."""
-    try:
-        return int(_verified(record.with_suffix(".lock").read_bytes()))
-    except (OSError, ValueError):
-        return 0
-
-
-def _with_checksum(line: bytes) -> bytes:
-    return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
-
-
-def _verified(data: bytes) -> bytes:
-    """The inverse of _with_checksum(). Raises ValueError."""
-    line = data.partition(b"\n")[0]
-    if data != _with_checksum(line):
-        raise ValueError("wrong checksum")
-    return line
+    return HighWaterMark(record.with_suffix(".lock")).read(record.stem)

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from checkpointd.block.superblock import DiskState, journal_of
+from checkpointd.block.superblock import DiskState, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, open_exclusively
 from checkpointd.secondary.disk.store import DiskStore
@@ -49,7 +49,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         }
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
         overlay_file = files.enter_context(closing(OverlayFile(path)))
-        store = DiskStore(journal, volumes, undo_file, overlay_file, untouched=True)
+        store = DiskStore(journal, volumes, undo_file, overlay_file, untouched=True, mark=mark_of(path))
         consistent = store.state is DiskState.CONSISTENT or store.roll_back()
         baselines = Baselines(state_dir, uuid)
         merged = consistent and store.merge_log(partial(baselines.will_merge, store, store.synced.number))

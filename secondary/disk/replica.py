@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING
 
 from checkpointd.block.io_stall import PendingCalls
-from checkpointd.block.superblock import DiskState, EpochId, journal_of, read_superblock
+from checkpointd.block.superblock import DiskState, EpochId, journal_of, mark_of, read_superblock
 from checkpointd.block.write_set import WriteSet
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
@@ -757,7 +757,15 @@ class GuestDisks:
             )
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
-            store = DiskStore(journal, volumes, undo_file, overlay_file, untouched=untouched, booted=booted)
+            store = DiskStore(
+                journal,
+                volumes,
+                undo_file,
+                overlay_file,
+                untouched=untouched,
+                booted=booted,
+                mark=mark_of(self._journal),
+            )
             undo.pop_all()
         self._volumes = volumes
         return store

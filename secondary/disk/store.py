@@ -32,7 +32,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.block.geometry import Geometry
 from checkpointd.block.overlay import DiskOverlay
-from checkpointd.block.superblock import AREAS, BLOCK, SLOTS, DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.block.superblock import (
+    AREAS,
+    BLOCK,
+    SLOTS,
+    DiskState,
+    EpochId,
+    Superblock,
+    UndoEnd,
+    UndoState,
+    mark_of,
+)
 from checkpointd.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
@@ -48,6 +58,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from checkpointd.secondary.disk.files import File, LogFile
+    from checkpointd.util.high_water import HighWaterMark
 
 
 # The most bytes of a resync that wait for the volumes, unless a single part is larger. The last part is acknowledged
@@ -97,6 +108,7 @@ class DiskStore:
         *,
         untouched: bool,
         booted: bool = False,
+        mark: HighWaterMark | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         """Open the volumes as the last process or a power failure left them, and replay the journal. If they were
@@ -106,8 +118,9 @@ class DiskStore:
         were handed over; otherwise they need a resync. `booted`: the guest last ran from these volumes, so they are
         crash-consistent and the resync keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, for the
         time of each commit.
+        `mark` detects a journal that was rolled back, whose replay would overwrite later writes.
         """
-        self._clock = clock
+        self._clock, self._mark = clock, mark
         self._journal = journal
         self._volumes = volumes
         self._area = _area_of(journal)
@@ -626,7 +639,7 @@ class DiskStore:
             superblock = replace(superblock, resume=self._resume_stored.pack())
         with _errors_of(self._journal):
             self._journal.write(slot * BLOCK, superblock.render())
-            self._journal.sync()
+            self._sync_journal(superblock.number)
         self._slot = slot
         self.state = state
         self._free_undo_log(superblock)
@@ -656,7 +669,7 @@ class DiskStore:
             return
         self._free_undo_log(superblock)
         self._samples = _samples_of(superblock, last)
-        self.mismatch = _mismatch(superblock, last, self._volumes)
+        self.mismatch = _mismatch(superblock, last, self._volumes, self._mark)
         if self.mismatch:
             self.state = DiskState.UNKNOWN
         elif superblock.state is DiskState.INCONSISTENT or superblock.undo is UndoState.OVERFLOWED:
@@ -701,7 +714,12 @@ class DiskStore:
             for piece in batch.render(self._volumes):
                 self._journal.write(at, piece)
                 at += len(piece)
-            self._journal.sync()
+            self._sync_journal(batch.number)
+
+    def _sync_journal(self, number: int) -> None:
+        self._journal.sync()
+        if self._mark:
+            self._mark.write(self.name, number)
 
     def _write_volumes(self, writes: WriteSet) -> None:
         for disk, volume in self._volumes.items():
@@ -758,13 +776,15 @@ class StoredDiskState(NamedTuple):
     name: str = ""  # see DiskStore.name
 
 
-def stored_state(journal: File, volumes: Mapping[str, File]) -> StoredDiskState | None:
+def stored_state(
+    journal: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None
+) -> StoredDiskState | None:
     """Inspect a journal and the given volumes without writing. None: they never were a replica. Raises StateError."""
     superblock = max(filter(None, _superblocks(journal)), key=lambda each: each.number, default=None)
     if superblock is None:
         return None
     last = _last_batch(journal, superblock) if superblock.state is DiskState.CONSISTENT else None
-    mismatch = _invalidated(superblock) or _mismatch(superblock, last, volumes)
+    mismatch = _invalidated(superblock) or _mismatch(superblock, last, volumes, mark)
     newest = last or superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
     samples = _samples_of(superblock, last).after(last.writes if last else WriteSet())
@@ -782,7 +802,7 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
             for disk, volume in paths.items():
                 with suppress(OSError):  # the next session reports it
                     volumes[disk] = files.enter_context(closing(DirectFile(Path(volume), read_only=True)))
-            return stored_state(journal, volumes)
+            return stored_state(journal, volumes, mark_of(path))
     except (OSError, StateError):
         return None
 
@@ -792,8 +812,12 @@ def _samples_of(superblock: Superblock, last: Batch | None) -> VolumeFingerprint
     return last.samples if last else VolumeFingerprint.unpack(superblock.samples, superblock.disks)
 
 
-def _mismatch(superblock: Superblock, last: Batch | None, volumes: Mapping[str, File]) -> Problem | None:
+def _mismatch(
+    superblock: Superblock, last: Batch | None, volumes: Mapping[str, File], mark: HighWaterMark | None
+) -> Problem | None:
     """Check that the volumes belong to the journal that has this superblock and batch."""
+    if mark and mark.read(superblock.store) > (last or superblock).number:
+        return Problem("journal-outdated", "The journal of the guest's disks is damaged or was restored from a backup.")
     writes = None if superblock.state is DiskState.INCONSISTENT else last.writes if last else WriteSet()
     return _shrunk(superblock.disks, volumes) or _overwritten(
         _samples_of(superblock, last).find_mismatch(volumes, writes)

@@ -188,3 +188,15 @@ def test_volume_error_during_sync_ends_protection_with_reason(
     assert "Input/output error" in engine.wait(m.ResyncRequest).reason
     again = lab.engine(session=8, info=GUEST)
     assert "Input/output error" in again.wait(m.Refused).text
+
+
+def test_lost_content_request_is_repeated_and_no_session_opens_without_its_reply(lab: SecondaryLab) -> None:
+    first = lab.engine(info=GUEST)
+    first.wait(m.HelloAck)
+    first.send(first.frames(1, {1: 1}, writes=zeroed(0, 0, SIZE) + written(0, 0, X)))
+    first.wait(m.Committed)
+    second = lab.engine(session=8, info=GUEST, first_epoch=2, answers_content=False)
+    second.wait(m.ContentRequest, 2)
+    assert not any(isinstance(each, m.HelloAck) for each in second.got)
+    second.answers_content = True
+    assert second.wait(m.HelloAck).replica_epoch == 1

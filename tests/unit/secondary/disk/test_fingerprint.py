@@ -8,11 +8,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.superblock import DiskState, EpochId
+from checkpointd.block.superblock import DiskState, EpochId, journal_of
 from checkpointd.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.files import UndoFile
-from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK
+from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK, VolumeFingerprint
+from checkpointd.secondary.disk.recovery import recover
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.util.domain_info import DISKS_MAX, DomainInfo, HostIdentity
+from tests.support.rigs.owned_host import WEB, OwnedHost
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -53,3 +58,38 @@ def test_verify_volume_restored_in_place_invalidates_the_replica(tmp_path: Path,
     with opened() as store:
         assert store.state is DiskState.UNKNOWN
         assert store.mismatch
+
+
+@pytest.mark.parametrize("disks", [1, DISKS_MAX])
+def test_samples_of_a_busy_guest_include_the_last_write_and_old_ones(disks: int) -> None:
+    samples = VolumeFingerprint({str(disk): () for disk in range(disks)})
+    for sector in range(4096):
+        samples = samples.after(WriteSet([Write("0", sector * 512, 512, b"x" * 512)]))
+    ages = [4095 - sample.offset // 512 for sample in samples.of("0")]
+    assert ages[:2] == [0, 1]
+    assert any(2 < age < 1000 for age in ages)
+    assert ages[-1] > 2000
+
+
+def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None:
+    """The old journal's samples still match, and its last batch would overwrite an acknowledged write."""
+    host = OwnedHost(tmp_path)
+    host.stand_by()
+    with host.replica(Write("xvda", 0, 512, b"c" * 512)):
+        journal, backups = journal_of(tmp_path, WEB), []
+    info = DomainInfo(WEB, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), {}, disks={"xvda": SIZE})
+    with closing(
+        GuestDisks(WEB, tmp_path, SIZE, Budget(1 << 30), lambda _: {"xvda": host.image}, undo_limit=0)
+    ) as disks:
+        disks.begin(info, 1, 2)
+        store = disks._store
+        assert store is not None
+        for epoch, data in enumerate((b"old.", b"new."), 2):
+            store.admit(WriteSet([Write("xvda", 512, 512, data * 128)]))
+            store.commit(EpochId(1, epoch))
+            store.sync()
+            backups.append(journal.read_bytes())
+    journal.write_bytes(backups[0])
+    with pytest.raises(DiskError, match="restored from a backup"), recover(tmp_path, WEB, {"xvda": host.image}):
+        pass
+    assert b"new." in host.image.read_bytes()
