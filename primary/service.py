@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import queue
 import time
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -69,6 +70,7 @@ DISCARD_TIMEOUT = 30.0  # s; time for the sender to stop reading the arenas. It 
 # the guest suspended.
 PAUSE_LIMIT = 15.0
 TICK_NS = 250_000_000  # tick period while idle; a quarter of the default peer timeout
+FLUSH_TIMEOUT = 0.5  # s that an exit waits for the secondary's flush; that and a heartbeat take a third of it
 STATS_INTERVAL = 0.5  # s; between two readings of the output buffer, each of which costs a call to the guest's host
 # s; between two checks for ballooned-out memory. The guest may reclaim it immediately, and its balloon driver backs off
 # for a second if that fails.
@@ -134,11 +136,14 @@ class PrimaryService:
         if disks:
             thread = DiskThread(self._events.put)
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
-            content = ContentResponder(read_content, thread.submit, lambda reply: self._control.send(reply))
             self._comparer = RegionComparer(disks, lambda request: self._control.send(request), thread)
             disk_capture = DiskCapture(
                 disks, options.checkpoint_buffers, self._comparer, thread.submit, options.resync_rate
             )
+            content = ContentResponder(
+                read_content, disk_capture.narrow_change_logs, thread.submit, lambda reply: self._control.send(reply)
+            )
+        self._disk_capture = disk_capture
         arena_pages = min(options.checkpoint_buffer // PAGE_SIZE, info.nr_pfns)
         self._machine = PrimaryMachine(
             primary_policy(options, domain, arena_pages, managed=managed),
@@ -377,6 +382,8 @@ class PrimaryService:
             watchdog.start()
             while self._exit_status is None:
                 self._run_once()
+            if not self._exit_status.replicated and self._exit_status.guest is None:
+                self._narrow_change_logs()
             return self._exit_status
         except BaseException:
             self._domain.supervisor.report_failure()
@@ -656,6 +663,19 @@ class PrimaryService:
         elif self._colo:
             self._colo.on_output_read(self._stats.output_waited())
 
+    def _narrow_change_logs(self) -> None:
+        """After the end of protection, wait until the secondary has flushed the last epochs, and record that."""
+        if (disks := self._disk_capture) is None:
+            return
+        deadline = time.monotonic() + FLUSH_TIMEOUT
+        with suppress(queue.Empty):
+            while not disks.all_synced and self._control.connected and (left := deadline - time.monotonic()) > 0:
+                if isinstance(event := self._events.get(timeout=left), SessionMessage) and isinstance(
+                    event.message, messages.HeartbeatAck
+                ):
+                    self._peer.to_event(event)  # calls DiskCapture.synced()
+        disks.narrow_change_logs()
+
     def _close(self) -> None:
         if self._colo is not None:
             self._colo.close()
@@ -664,6 +684,8 @@ class PrimaryService:
         self._sender.close()
         if self._comparer is not None:
             self._comparer.close()
+        if self._disk_capture is not None:
+            self._disk_capture.close()
         self._control.close()
         self._peer.close()
         self._checkpointer.requeue_all()

@@ -206,12 +206,12 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         objection = _query_peer(guest, sources, identity_of(running[1]) if running else "")
         report = _report_of(record, objection)
         volumes = start_gate.probe_open(record, opened) if running else start_gate.probe_stopped(records, record)
-        doubt = _doubt(record, volumes, objection)
+        mismatch = _mismatch(record, volumes, objection)
 
         def overridden(current: Ownership) -> Ownership:
             _require_same(current, record)
-            current = current.accepted() if doubt and not running else current
-            return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=not doubt)
+            current = current.accepted() if mismatch and not running else current
+            return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=not mismatch)
 
         if record.handed_over:
             report.unverified.append(NOT_RUN_SINCE_HANDOVER)
@@ -220,7 +220,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         permits.update(records, run_dir, record.uuid, overridden)
         if running:
             running[0].unblock_output(running[1])
-        elif doubt:
+        elif mismatch:
             _remove_change_logs(guest)
     if running:
         report.data = "that of the running guest"
@@ -229,12 +229,12 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         started = f", where it was last started at {utc(record.since)}" if record.since else ""
         report.data = f"the disks as the guest left them on this host{started}. Writes on any other host are missing"
         report.result = f"This host now owns {guest.quoted}. Start it here, for example with `xl create`"
-    if doubt:
-        report.unverified.append(f"that the disks here are current or consistent: {doubt}")
+    if mismatch:
+        report.unverified.append(f"that the disks here are current or consistent: {mismatch}")
     return report
 
 
-def _doubt(record: Ownership, volumes: Sequence[VolumeProbe], objection: Problem | None) -> str:
+def _mismatch(record: Ownership, volumes: Sequence[VolumeProbe], objection: Problem | None) -> str:
     """Return why the volumes may not have what the record's generations describe; "": they have."""
     if not record.generations:
         return "the record does not describe them"
@@ -244,7 +244,7 @@ def _doubt(record: Ownership, volumes: Sequence[VolumeProbe], objection: Problem
                 return f"{probe.path} was replaced or modified"
             case Integrity.UNKNOWN:
                 return f"{probe.path} cannot be verified"
-    return "they lack writes of the replica" if objection and objection.code == RefusalCode.VOLUME_CHANGED else ""
+    return "writes of the replica are missing" if objection and objection.code == RefusalCode.VOLUME_CHANGED else ""
 
 
 def _query_peer(guest: StoredGuest, disks: Mapping[str, Path], domain: str) -> Problem | None:

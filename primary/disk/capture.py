@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import threading
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -69,6 +70,8 @@ class DiskCapture:
         self._scrub = scrub.Scrub(disks, comparer)
         # (epoch, write log epoch) of each epoch that has changed a disk and is not yet durable on the secondary.
         self._unsynced: list[tuple[int, int]] = []
+        self._closing = threading.Lock()  # held while the disk thread reads the write log
+        self._is_closed = False
 
     @property
     def table(self) -> int:
@@ -88,6 +91,7 @@ class DiskCapture:
         self._since = 0
         self._unsent = OutOfSync(self._write_log.sizes)
         self._durable = None
+        self._unsynced.clear()
         self._scrub.cancel()
         self._tracking.begin(self._session.hex(), peer.baselines if peer else {})
         if stored and peer and _descends(peer, stored, self._write_log.disks):
@@ -114,6 +118,7 @@ class DiskCapture:
         are discarded. Raises NativeError or HypervisorError; the call can be retried.
         """
         self._write_log.start()
+        self._unsynced.clear()
         self._scrub.cancel()
         self._announcement = self._resync.start(self._since) or [RegionRange(0, 0, 0)]  # also if nothing differs
         self._changed = True  # remember the epoch after the resync even if nothing differs
@@ -192,7 +197,6 @@ class DiskCapture:
         """Stop the write log, and discard all parts in flight. Call start_resync() before the next part."""
         self._write_log.stop()
         self._parts = [([], 0)] * len(self._parts)
-        self._unsynced.clear()
         self._changed = False
 
     def synced(self, epoch: int) -> None:
@@ -203,6 +207,31 @@ class DiskCapture:
             self._unsynced = self._unsynced[len(done) :]
             self._write_log.synced = SyncedEpoch(self._session, *done[-1])
             self._durable = scrub.DurableEpoch(*done[-1])
+
+    @property
+    def all_synced(self) -> bool:
+        """Whether each captured epoch that has changed a disk is durable on the secondary."""
+        return not self._unsynced
+
+    def narrow_change_logs(self) -> None:
+        """Clear the regions in the change logs that the write log shows as durable on the secondary."""
+        synced = self._write_log.synced
+        if synced is None:
+            return
+
+        def written(disk: int) -> list[int] | None:
+            with self._closing:
+                if self._is_closed:
+                    return None
+                regions = self._write_log.written_after(disk, synced.closed)
+                return regions if len(regions) < self._write_log.regions(disk) else None  # all: writes were lost
+
+        self._tracking.narrow(synced.session.hex(), synced.epoch, written)
+
+    def close(self) -> None:
+        """Keep a delayed call on the disk thread from reading the write log, which is about to be unmapped."""
+        with self._closing:
+            self._is_closed = True
 
     def scrub(self, now: float) -> scrub.Findings:
         """Advance the scrub; `now` is in seconds. Unless a region has diverged, the unreadable ones are marked for the

@@ -37,11 +37,15 @@ class ContentResponder:
     def __init__(
         self,
         read: Callable[[Extents], Mapping[str, ContentReport]],
+        narrow: Callable[[], None],
         run: Callable[[Callable[[], None]], None],
         send: Callable[[ContentReply], object],
     ) -> None:
-        """`run` executes a call on the disk thread, which then calls `read` and `send`."""
+        """`run` executes a call on the disk thread, which then calls `read` and `send`. `narrow`: see
+        DiskCapture.narrow_change_logs().
+        """
         self._read = read
+        self._narrow = narrow
         self._run = run
         self._send = send
         self._reading = False  # set by the epoch loop, cleared by the disk thread
@@ -59,4 +63,5 @@ class ContentResponder:
 
         if not self._reading:
             self._reading = True
+            self._narrow()
             self._run(reply)

@@ -6,6 +6,9 @@ One round has these steps. The guest writes throughout.
     2  An epoch is closed after that, so it contains all of them.
     3  The secondary reports that epoch, or the last one before it that changed a disk, on stable storage.
     4  The change log stores it as its sync point. Only regions of the new era stay dirty.
+
+Between rounds, up to two eras of replicated writes count as dirty. A dirty region is no evidence against a restore
+(ha/containment.py), so narrow() clears those when a session has ended.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from checkpointd.block.tracking.baseline import SyncPoints, difference, region_count
+from checkpointd.block.tracking.baseline import REGION_BYTES, SyncPoints, difference, region_count
 from checkpointd.block.tracking.change_log import SAMPLES_MAX
 from checkpointd.util.errors import CheckpointdError
 
@@ -119,6 +122,27 @@ class ChangeTracking:
             self._written |= len(eras) < len(self._trackers)  # retry after an error
             self._eras, self._started, self._awaited = None, False, 0
             self._submit(partial(self._advance, points, eras))
+
+    def narrow(self, session: str, epoch: int, written: Callable[[int], Sequence[int] | None]) -> None:
+        """Leave only the regions dirty that were written after an epoch that is durable on the secondary. `written`
+        returns them for a disk, or None if they are not known. It is called on the other thread.
+        """
+        offsets = {disk: [*recent] for disk, recent in self._offsets.items()}
+
+        def step(disk: int, tracker: Tracker) -> None:
+            try:
+                era = tracker.next_era()  # first, so that each write is in this era or in the result of `written`
+            except (OSError, CheckpointdError):
+                return  # the guest has ended, or its disk is not mirrored
+            samples = tracker.log.take_samples(tracker.volume, offsets[disk])
+            if (regions := written(disk)) is not None:
+                dirty = bytearray(region_count(tracker.size))
+                for region in regions:
+                    dirty[region] = 1
+                whole = bytes(dirty[: tracker.size // REGION_BYTES])  # a short last region is always dirty
+                tracker.log.narrow(tracker.era_file, session, epoch, era, whole, samples)
+
+        self._submit(step)
 
     # ------------------------------------------------------------ on the other thread
 

@@ -305,7 +305,8 @@ class GuestDisks:
     @property
     def synced_epoch(self) -> int:
         """The last epoch of the session that has changed a disk and is on stable storage; 0: there is none."""
-        synced = self.synced
+        left = self._stored  # the primary waits for the flush at the end of the session
+        synced = left.epoch if self._epoch and left and left.state is DiskState.CONSISTENT else self.synced
         return synced.number if synced and synced.term == self._term and synced.number >= self._first else 0
 
     def status(self) -> ReplicaDiskStatus | None:

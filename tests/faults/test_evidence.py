@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.util.errors import OwnershipError
 from tests.support.processes import until
 from tests.support.rigs.embedded_hosts import NAME, UUID, assert_refused, assert_split_brain, protected, two_hosts
@@ -49,10 +48,14 @@ def test_restore_without_change_log_needs_accept_and_then_discard(hosts: Hosts) 
 def test_volume_restored_under_the_running_guest_does_not_overwrite_the_replica(hosts: Hosts) -> None:
     """All records are in order, and the volume has its identity. Only its content differs."""
     alpha, beta = hosts
+    alpha.patch(  # no era ends after the write, and a busy machine does not cut the primary's exit short
+        "from checkpointd.hypervisor.embedded import domain; domain.ERA = 3600\n"
+        "from checkpointd.primary import service; service.FLUSH_TIMEOUT = 60\n"
+        "from checkpointd.primary.disk import checksums; checksums.CLOSE_TIMEOUT = 60"
+    )
     _, primary, _ = protected(alpha, beta)
-    backup, log = alpha.volume.read_bytes(), ChangeLog(alpha.state, UUID, "disk")
+    backup = alpha.volume.read_bytes()
     alpha.write("current")
-    until(lambda: (record := log.load()) and 1 not in log.dirty_regions(record), "a change log without dirty regions")
     assert primary.stop() == 0
     alpha.volume.write_bytes(backup)
     assert_split_brain(alpha, beta, "current")

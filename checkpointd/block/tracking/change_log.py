@@ -19,6 +19,7 @@ import os
 import zlib
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Annotated, Final
 
 from checkpointd.block.statx import file_id
@@ -217,6 +218,22 @@ class ChangeLog:
             return replace(cleared, points=(points,), samples=tuple(samples))
 
         self._update(era_file, advanced)
+
+    def narrow(
+        self, era_file: Path, session: str, epoch: int, era: int, dirty: bytes, samples: Sequence[ExtentSample]
+    ) -> None:
+        """Like advance(), to an epoch that is already among the sync points; otherwise this does nothing. `dirty`: the
+        bitmap of the regions that were written after that epoch and before `era`.
+        """
+
+        def narrowed(record: ChangeRecord) -> ChangeRecord:
+            points = [*dropwhile(lambda each: each.session != session, record.points)]
+            if not points or not points[0].first <= epoch <= points[0].last:
+                return record
+            points[0] = points[0]._replace(first=epoch)
+            return replace(record, points=tuple(points), dirty=dirty, since=session, era=era, samples=tuple(samples))
+
+        self._update(era_file, narrowed)
 
     def take_samples(self, volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
         """Flush the volume, and sample it at these offsets (bytes, newest first) and at those of the record."""

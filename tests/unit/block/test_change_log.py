@@ -316,3 +316,19 @@ def test_tracking_clears_regions_only_after_a_later_epoch_is_synced(host: Host) 
     tracking.closed(HORIZON, 0.0, changed=False)
     run()
     assert host.baseline() == (((B, 32, 2 * HORIZON),), bytes(6) + b"\1\1" + bytes(4))
+
+
+@pytest.mark.parametrize(
+    ("session", "epoch", "later", "expected"),
+    [(A, 15, [7], [7, 8]), (A, 15, None, [5, 7, 8]), (A, 9, [7], [5, 7, 8]), (B, 15, [7], [5, 7, 8])],
+)
+def test_narrow_clears_regions_only_for_a_sync_point_with_known_later_writes(
+    host: Host, session: str, epoch: int, later: list[int] | None, expected: list[int]
+) -> None:
+    def written_later(_: int) -> list[int] | None:
+        host.write(8)  # too late for the result
+        return later
+
+    host.write(7)
+    ChangeTracking({0: host.tracker()}, lambda call: call()).narrow(session, epoch, written_later)
+    assert dirty(host.baseline()) == expected
