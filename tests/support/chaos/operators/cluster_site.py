@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import time
 from typing import TYPE_CHECKING
 
 from checkpointd.demo.etcd import EtcdCluster, Member
 from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, run
-from tests.support.chaos.operators.site import START_TIMEOUT, Site, wait
+from tests.support.chaos.operators.site import SETTLE, START_TIMEOUT, Site, wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -71,15 +72,12 @@ class ClusterSite(Site):
         if not self.running() and "`checkpointd start" in self._status():
             self.ask_agents(first, "start")
         wait(lambda: any(map(self.is_protected, self.machines)))
-        processes = self.running()
-        if len(processes) == 1 and self.is_protected(processes[0].host):
-            problem = self._verify(processes[0].host)
-            if problem or (status := self._status()).startswith("protected"):
-                return problem
-        else:
-            status = self._status()
+        status, processes = self._status(), self.running()
+        if len(processes) == 1 and status.startswith("protected"):
+            return self._verify(processes[0].host)
         if self.ambiguity:  # otherwise the agents must succeed by themselves
             self._follow_advice(status)
+        time.sleep(SETTLE / 4)  # the wait above ends at once if only the standby's report is missing
         return status
 
     def _status(self) -> str:
@@ -98,6 +96,8 @@ class ClusterSite(Site):
         keep = processes[0].host if processes else self._by_keys()[0]
         if len(processes) > 1:
             self._destroy_one(processes)
+        elif "runbook volume-path-changed" in status:
+            self.ask_agents(keep, "switchover")
         elif "cluster recover`" in status:
             self.call(keep, "cluster", "recover")
         elif "`checkpointd disk accept" in status and not processes:

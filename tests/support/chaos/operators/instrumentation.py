@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from checkpointd.cli import primary
 from checkpointd.daemon.units import SECOND
-from checkpointd.ha import arbiter
+from checkpointd.ha import containment
 from checkpointd.util import failpoints
 from tests.support.processes import until
 from tests.support.rigs.fork_server import preload
@@ -52,4 +52,4 @@ def prepare() -> None:
 
 def plant_bug() -> None:
     """Permit every overwrite."""
-    patch.object(arbiter, "may_overwrite", return_value=None).start()
+    patch.object(containment, "compare", return_value=containment.Comparison()).start()

@@ -95,8 +95,9 @@ class PairSite(Site):
 
     def _has_replica(self, host: Machine) -> bool:
         replica = self.replica(host)
-        abandoned = replica.get("state") == "syncing" and (replica["last_heartbeat_age_ns"] or 0) > 2 * SECOND
-        return replica.get("state") in WITH_REPLICA and not abandoned
+        if replica.get("state") == "syncing":  # also after its primary was lost
+            return bool((replica["last_heartbeat_age_ns"] or 0) < 2 * SECOND)
+        return replica.get("state") in WITH_REPLICA and replica["committed_epoch"] is not None
 
     def _revive(self) -> str:
         for host in self.machines:

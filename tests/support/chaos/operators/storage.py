@@ -410,7 +410,7 @@ class StorageCampaign:
             host.cut_power()
         self._log(f"  {host.name} ({'on' if host.on else 'off'}): {name}")
         site.tamper(host, "a deleted or restored state file")
-        kind = f"`{name.name.replace(site.guest.uuid, 'UUID')}`" if name in of_guest else "keys, locks and others"
+        kind = f"`*{name.suffix}`" if name in of_guest else "keys, locks and others"
         site.counts[f"state files changed: {kind}"] += 1
         return name
 
