@@ -76,7 +76,7 @@ def admit(
     """
     record = records.load(uuid)
     if _is_lost(record, disks):
-        record = records.update(uuid, lambda old: _lost(old, name, probe_paths(disks)))
+        record = records.update(uuid, lambda old: lost_record(old, name, probe_paths(disks)))
     if record.owner is not None and not (record.term or record.volumes or disks):
         return  # never protected, and without disks: there is nothing to decide or to store
     # In a failover the secondary has just verified the volumes against its journal.
@@ -127,7 +127,7 @@ def _is_lost(record: Ownership, disks: Mapping[str, Path]) -> bool:
     return not (record.term or record.volumes) and record.uuid in map(volumes.label_of, disks.values())
 
 
-def _lost(record: Ownership, name: str, found: Sequence[VolumeProbe]) -> Ownership:
+def lost_record(record: Ownership, name: str, found: Sequence[VolumeProbe]) -> Ownership:
     """Return a record that lets the overrides name the guest and its volumes."""
     present = (
         VolumeRecord(each.path, each.identity, VolumeContent.UNKNOWN, each.disk) for each in found if each.identity

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.admin import ownership_commands, ownership_overrides
@@ -20,8 +21,10 @@ from checkpointd.cluster.reports import ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE, ClusterStore, read_copy
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.ha import start_gate
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Side
+from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util.errors import ClusterError, OwnershipError
 
 if TYPE_CHECKING:
@@ -39,11 +42,26 @@ _POLL: Final = 0.02  # s
 def override(run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, failover: bool) -> OverrideReport:
     """Run `failover --force` or `standalone --force`, for a guest of the cluster or of a pair."""
     if membership := Membership.load(state_dir):
+        _replace_lost_record(membership, run_dir, name)
         guest = ownership_overrides.find(state_dir, name, namespace, lambda each: each.record.cluster is not None)
         if _is_managed(membership, guest):
             return _force(membership, guest, run_dir, failover=failover)
     command = ownership_commands.failover if failover else ownership_commands.standalone
     return command(run_dir, state_dir, name, namespace)
+
+
+def _replace_lost_record(membership: Membership, run_dir: Path, name: str) -> None:
+    """If this host owns a guest and has no record of it, store one with an unknown owner, from the guest's spec. In a
+    pair the start gate does this, but the agent attempts no boot. Raises StateError and HypervisorError.
+    """
+    for uuid, guest in (read_copy(membership) or ClusterState()).guests.items():
+        info, owns = guest.spec.info, guest.record.owner == membership.host
+        if owns and guest.spec.desired is not Desired.UNMANAGED and name in (uuid, info.name):
+            hypervisor = choose_hypervisor(info.hypervisor, run_dir, membership.name)
+            records = hypervisor.records(membership.state_dir)
+            if not records.path(uuid).exists():
+                found = start_gate.probe_paths(hypervisor.volume_paths(info))
+                records.update(uuid, partial(start_gate.lost_record, name=info.name, found=found))
 
 
 def _is_managed(membership: Membership, guest: StoredGuest) -> bool:

@@ -132,6 +132,19 @@ def test_forced_failover_with_quorum_is_swapped_in_unless_owner_replies(hosts: t
     assert beta.record() == stored.record == ClusterRecord(4, beta.host.id, None, Cause.FORCED)
 
 
+@pytest.mark.parametrize("lost", ["*", "*.json"])
+@pytest.mark.parametrize("by_name", [True, False])
+def test_forced_failover_on_owner_without_record_begins_a_forced_term(
+    hosts: tuple[Member, Member], lost: str, *, by_name: bool
+) -> None:
+    """This is the advice for `stale-state`."""
+    alpha, _ = hosts
+    for path in alpha.records.path(UUID).parent.glob(lost):
+        path.unlink()
+    assert alpha.run("failover", alpha.store.read().guests[UUID].spec.name if by_name else UUID, "--force") == 0
+    assert alpha.record() == ClusterRecord(4, alpha.host.id, None, Cause.FORCED)
+
+
 def test_override_is_swapped_in_with_its_stored_term_after_a_late_swap(hosts: tuple[Member, Member]) -> None:
     """Adopting a later term would cancel the promotion that the override has begun."""
     alpha, beta = hosts
