@@ -175,6 +175,7 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
 
         def promoted(current: Ownership) -> Ownership:
             _require_same(current, record)
+            current = replace(current, conflict=None)  # it would advise discarding the copy that was just chosen
             # Unless the replica is final, the old owner has acknowledged writes that it does not contain.
             return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=final)
 
@@ -379,13 +380,16 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     start_gate.require_unused(path)
 
     def assigned(record: Ownership) -> Ownership:
+        if same := next((each for each in record.volumes if each.identity == probe.identity), None):
+            return record.with_volumes([replace(same, path=str(path))])  # only its name has changed
         # Unless this adds a disk to those that the guest has here, it must not boot from what is here.
         adds = record.generations and record.volume(str(path)) is None
         record = record if adds else replace(record, owner=Side.PEER)
         return record.with_volumes([VolumeRecord(str(path), probe.identity, VolumeContent.UNKNOWN)])
 
     record = records.update(uuid, assigned)
-    if probe.blank:
+    entry = record.volume(str(path))
+    if probe.blank or (entry and entry.content is not VolumeContent.UNKNOWN):
         return f"{path} is assigned to {record.display_name}."
     return (
         f"{path} is assigned to {record.display_name}, but it contains data, so the secondary will not overwrite "

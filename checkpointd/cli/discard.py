@@ -35,7 +35,12 @@ def run(args: argparse.Namespace) -> int:
     plan.execute()
     wake_agent(args.run_dir)  # `cluster recover` uses its report
     if stored := plan.guest.record.cluster:
-        then = "Run `checkpointd cluster recover`." if stored.is_owner else "The agents may now overwrite its volumes."
+        then = "The agents may now overwrite its volumes."
+        if stored.is_owner:
+            then = (
+                f"If another host owns it too, run `checkpointd cluster recover`. Otherwise run `checkpointd failover "
+                f"{quoted} --force` on the host that has its disks."
+            )
     else:
         then = f"To protect it again, run `checkpointd primary {quoted}` on the other host."
     print(f"Discarded {quoted} on this host. {then}")

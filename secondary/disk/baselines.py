@@ -30,6 +30,7 @@ from checkpointd.block.tracking.baseline import (
 )
 from checkpointd.block.tracking.change_log import ChangeLog, clean_samples
 from checkpointd.block.tracking.evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
+from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskFailedError, StoredDiskState
 from checkpointd.util import atomic, codec
 
@@ -242,7 +243,7 @@ class Baselines:
 
     def evidence(self, journal: StoredDiskState | None, disk: str, volume: Path) -> VolumeEvidence:
         """Return the evidence for the volume of a replica whose journal is in this state; None: it is unreadable."""
-        if journal is not None and journal.mismatch:
+        if (journal is not None and journal.mismatch) or ReplicaStamps(self._journal).is_modified(volume):
             return MODIFIED
         if journal is None or journal.state is DiskState.UNKNOWN:
             return NO_EVIDENCE

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from checkpointd.block.superblock import DiskState, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, open_exclusively
-from checkpointd.secondary.disk.store import DiskStore
+from checkpointd.secondary.disk.stamps import ReplicaStamps
+from checkpointd.secondary.disk.store import DiskError, DiskStore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -38,7 +39,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
     repeated after an error or a crash, as long as no guest has written to the volumes.
 
     Raises StateError if a file cannot be opened, read or written, if the volumes never held a consistent copy, or if
-    they were replaced.
+    they were replaced or modified.
     """
     path = journal_of(state_dir, uuid)
     with ExitStack() as files:
@@ -49,6 +50,13 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         }
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
         overlay_file = files.enter_context(closing(OverlayFile(path)))
+        stamps = ReplicaStamps(path)
+        if modified := next(filter(stamps.is_modified, paths.values()), None):
+            raise DiskError(
+                f"{modified} was restored or modified by another program after the last session, so it may be stale. "
+                "Start the guest on its other host."
+            )
+        stamps.remove()
         store = DiskStore(journal, volumes, undo_file, overlay_file, untouched=True, mark=mark_of(path))
         consistent = store.state is DiskState.CONSISTENT or store.roll_back()
         baselines = Baselines(state_dir, uuid)

@@ -23,6 +23,7 @@ from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, make_journal, open_exclusively
 from checkpointd.secondary.disk.journal_resize import resize_journal
 from checkpointd.secondary.disk.regions import ResyncTracker
+from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import (
     RESYNC_BUFFER,
     DiskError,
@@ -195,7 +196,7 @@ class GuestDisks:
                 Problem(
                     "volume-modified",
                     f"{modified[0]} was modified by another program.",
-                    "Stop that program, and protect the guest again to resync the volume.",
+                    "Stop that program. To resync the volume, run `checkpointd discard` on the secondary.",
                 )
                 if modified
                 else None
@@ -215,7 +216,7 @@ class GuestDisks:
             problem = Problem(
                 f"volume-{how}",
                 f"{name} was {how} while the secondary used it.",
-                "Put the original volume back, or protect the guest again to resync it.",
+                "Put the original volume back, or run `checkpointd discard` on the secondary to resync it.",
             )
         if store is not self._store:  # closed meanwhile, so the result is obsolete
             return None
@@ -686,6 +687,8 @@ class GuestDisks:
             elif ended and self._final_pending:
                 store.commit(last)
             store.sync(final=True)
+            if store.state is DiskState.CONSISTENT:
+                ReplicaStamps(self._journal).store(self._volumes.values())
             final, self._final_pending = self._final_pending not in (None, EndReason.MOVED), None
         finally:
             if self._final_pending is None:
@@ -758,6 +761,7 @@ class GuestDisks:
             )
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
+            ReplicaStamps(self._journal).remove()
             store = DiskStore(
                 journal,
                 volumes,

@@ -742,7 +742,9 @@ class DiskStore:
     def _require_state(self, state: DiskState) -> None:
         if self.state is not state:
             if self.mismatch:
-                raise DiskError(f"{self.mismatch} Put the right volume back, or protect the guest again to resync it.")
+                raise DiskError(
+                    f"{self.mismatch} Put the right volume back, or run `checkpointd discard` here to resync it."
+                )
             raise DiskError(
                 f"The disks are {self.state}, but this operation requires them to be {state}. Check `checkpointd "
                 "status`. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from checkpointd.block.volume import user_of
 from checkpointd.util.errors import OwnershipError
 from tests.support.processes import until
 from tests.support.rigs.embedded_hosts import NAME, UUID, assert_refused, assert_split_brain, protected, two_hosts
@@ -87,6 +88,34 @@ def test_replica_without_its_journal_is_not_overwritten(hosts: Hosts) -> None:
     next(beta.state.glob("disks/*.journal")).unlink()
     alpha.write("unprotected")
     assert_split_brain(alpha, beta, "old")
+
+
+def test_closed_replica_that_was_written_outside_all_samples_is_neither_booted_nor_resynced(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    alpha.shut_down(guest, primary)
+    until(lambda: user_of(beta.volume) is None, "the end of the session")
+    with beta.volume.open("r+b") as volume:
+        volume.seek(-512, os.SEEK_END)
+        volume.write(b"fsck")
+    assert "modified by another program" in beta.run("failover", NAME, "--force").stdout
+    alpha.boot()
+    assert_split_brain(alpha, beta, "old")
+    beta.do("discard", NAME)
+    alpha.shut_down(alpha.protect(beta))
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
+
+
+def test_era_map_that_was_rolled_back_under_the_guest_is_complete_after_its_next_write(hosts: Hosts) -> None:
+    alpha, _ = hosts
+    alpha.boot()
+    (eras,) = alpha.state.glob("disks/*.eras")
+    backup = eras.read_bytes()
+    alpha.write("first")
+    complete = eras.read_bytes()
+    eras.write_bytes(backup)
+    alpha.write("second")
+    assert eras.read_bytes() == complete != backup
 
 
 def test_peer_without_a_current_record_objects_to_a_boot(hosts: Hosts) -> None:

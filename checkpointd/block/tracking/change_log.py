@@ -16,6 +16,7 @@ import fcntl
 import heapq
 import logging
 import os
+import time
 import zlib
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -68,6 +69,7 @@ class ChangeRecord:
     )
     since: str = ""  # the session in which `dirty` was last cleared; "": it has all writes of the guest's history
     map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
+    map_id: str = ""  # its file_id(), which a copy does not have
     map_format: EraMapFormat = EraMapFormat.FLAT
     era: int = 1  # the first era of the map that counts as dirty
     samples: tuple[ExtentSample, ...] = ()  # newest first; each is valid while its region is clean
@@ -142,9 +144,11 @@ class ChangeLog:
 
     # ------------------------------------------------------------ while the guest runs on this host
 
-    def start(self, volume: Path, size: int, kind: EraMapFormat) -> Path:
+    def start(self, volume: Path, size: int, kind: EraMapFormat, attach: Callable[[Path], None] | None = None) -> Path:
         """Start a run of the guest on a volume of `size` bytes, and return its empty era map. Every write must be
         entered there before it reaches the volume. If that cannot be arranged, call stop_tracking().
+
+        `attach` formats the map. The record names it only afterwards, so a crash never leaves one that is unreadable.
         """
         with self._locked():
             record = self._verified(volume) or replace(_new(volume), dirty=_clean(size))
@@ -154,7 +158,10 @@ class ChangeLog:
             with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
                 os.posix_fallocate(file.fileno(), 0, era_map.size_of(kind, regions))
                 os.fsync(file.fileno())
-            self._store(replace(record, map_name=path.name, map_format=kind))
+            os.utime(path, ns=(0, time.time_ns()))  # see _map_overwritten()
+            if attach:
+                attach(path)
+            self._store(replace(record, map_name=path.name, map_id=identity(path), map_format=kind))
             return path.absolute()
 
     def stop(self, era_file: Path, volume: Path) -> None:
@@ -169,17 +176,19 @@ class ChangeLog:
             evidence.flush(volume)
             extents = [(offset, REGION_BYTES) for offset in dict.fromkeys(offsets)][:FINGERPRINT_REGIONS]
             fingerprint = tuple(evidence.sample(volume, extents))
+            points = () if self._map_overwritten(record) else record.points
+            record = replace(record, points=points, dirty=_merged(record, eras))  # the map has no checksum
             return replace(record, closed=True, stamp=evidence.stamp(volume), fingerprint=fingerprint)
 
         self._update(era_file, closed)
 
-    def stop_tracking(self) -> None:
+    def stop_tracking(self, volume: Path | None = None) -> None:
         """Mark all regions as dirty, because the guest is about to write without an era map. If that cannot be stored,
-        remove the log.
+        remove the log. `volume`: that of a start() that has failed.
         """
         try:
             with self._locked():
-                if record := self.load():
+                if record := _new(volume) if volume else self.load():
                     self._store(ChangeRecord(record.volume, record.identity, record.stamp))
         except (OSError, ValueError):
             self.remove()
@@ -191,7 +200,8 @@ class ChangeLog:
         with self._locked(), self._ignoring_damage():
             record = self.load()
             if record is not None and record.map_name == era_file.name and record.points:
-                return Baseline(record.points, _merged(record, read()))
+                dirty = _merged(record, read())
+                return None if self._map_overwritten(record) else Baseline(record.points, dirty)
         return None
 
     def extend(self, era_file: Path, points: SyncPoints) -> None:
@@ -291,6 +301,9 @@ class ChangeLog:
         stored_in, record = codec.loads(tuple[str, ChangeRecord], body)
         if stored_in != this_file:
             raise ValueError("the record was copied, or restored from a backup")
+        with suppress(FileNotFoundError):  # reported when the map is read
+            if record.map_name and identity(self._directory / record.map_name) != record.map_id:
+                raise ValueError("its era map was copied, or restored from a backup")
         return record
 
     def dirty_regions(self, record: ChangeRecord) -> bytes:
@@ -307,6 +320,20 @@ class ChangeLog:
         last_write_ns = max((self._directory / record.map_name).stat().st_mtime_ns, evidence.booted_ns())
         return volume.stat().st_ctime_ns > last_write_ns
 
+    def _map_overwritten(self, record: ChangeRecord) -> bool:
+        """Return whether another program may have written to the era map, so that dirty regions are missing from it."""
+        if record.closed or not record.map_name:
+            return False
+        path = self._directory / record.map_name
+        if record.map_format is EraMapFormat.DM_ERA:
+            return evidence.written_since(path, record.stamp, closed=False)
+        written_ns = 0
+        with suppress(FileNotFoundError):
+            written_ns = os.stat(record.volume).st_mtime_ns
+        # The writer of a flat map sets its modification time explicitly, and never to before the last write.
+        status = path.stat()
+        return status.st_mtime_ns == status.st_ctime_ns or status.st_mtime_ns < written_ns < status.st_ctime_ns
+
     def _verified(self, volume: Path) -> ChangeRecord | None:
         """Return the record with its era map merged into it, for a volume that is not in use. It keeps its sync points
         only if nothing at all has changed the volume. None: there is no valid record.
@@ -318,7 +345,7 @@ class ChangeLog:
             merged = replace(_new(volume), dirty=self.dirty_regions(record), since=record.since)
             found = self._inspect(record, volume)
             same = merged.identity == record.identity and found.integrity is Integrity.INTACT
-            if same and not self.written_since(record, volume):
+            if same and not (self.written_since(record, volume) or self._map_overwritten(record)):
                 return replace(merged, points=record.points, samples=found.samples, fingerprint=record.fingerprint)
             log.info("%s has changed outside checkpointd. The next resync compares the entire disk.", volume)
             return merged

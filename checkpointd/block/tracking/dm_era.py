@@ -52,17 +52,21 @@ def create(
     of it; None: all. `loops`: held while a loop device is chosen. Raises OSError only if a change log that would miss
     the guest's writes cannot be removed.
     """
-    try:
-        size = size or dm.size_of(volume)
-        with change_log.start(path, size, EraMapFormat.DM_ERA).open("r+b") as file, loops:
+
+    def attach(sectors: int, era_file: Path) -> None:
+        with era_file.open("r+b") as file, loops:
             metadata = loop.attach(file.fileno())
         try:
             params = "{}:{} {}:{} {}".format(
                 *dm.number_of_open(metadata), *dm.number_of(volume), REGION_BYTES // dm.SECTOR
             )
-            dm.create(name_of(device), dm.Table(size // dm.SECTOR, "era", params))
+            dm.create(name_of(device), dm.Table(sectors, "era", params))
         finally:
             os.close(metadata)
+
+    try:
+        size = size or dm.size_of(volume)
+        change_log.start(path, size, EraMapFormat.DM_ERA, partial(attach, size // dm.SECTOR))
         return dm.path_of(dm.number(name_of(device)))
     except OSError as error:
         log.warning(
@@ -71,7 +75,9 @@ def create(
             path,
             error,
         )
-        change_log.stop_tracking()
+        with suppress(OSError):  # there is an era device only if the record could not be stored
+            release(device)
+        change_log.stop_tracking(path)
         return volume
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -283,6 +284,32 @@ def test_assign_permits_no_boot_and_no_loss_of_data(host: OwnedHost, data: bytes
     assert [volume.content for volume in host.record.volumes] == [VolumeContent.UNKNOWN]
     with pytest.raises(OwnershipError):
         host.boot()
+
+
+def test_discard_after_a_forced_failover_is_not_advised_by_the_earlier_split_brain(host: OwnedHost) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        host.change(lambda old: replace(old, conflict=Problem(RefusalCode.SPLIT_BRAIN, "Discard this copy.")))
+    ownership_overrides.promote_disks(host.guest, host.state_dir)
+    assert host.record.conflict is None
+
+
+def test_assign_under_another_name_does_not_admit_a_modified_volume(host: OwnedHost) -> None:
+    host.protect()
+    host.change(lambda old: replace(old, secondary=None))
+    os.truncate(host.image, SIZE // 2)
+    os.utime(host.image, (0, 0))
+    (link := host.state_dir / "link").symlink_to(host.image)
+    ownership_overrides.assign(host.records, WEB, link)
+    with pytest.raises(OwnershipError, match="modified"):
+        host.boot()
+
+
+def test_assign_renamed_replica_keeps_it_a_replica(host: OwnedHost) -> None:
+    host.stand_by()
+    renamed = host.image.rename(host.state_dir / "renamed")
+    ownership_overrides.assign(host.records, WEB, renamed)
+    assert host.record.replicas == {"xvda": str(renamed)}
 
 
 def test_assign_volume_of_another_guest_is_refused_until_it_is_unassigned(host: OwnedHost) -> None:

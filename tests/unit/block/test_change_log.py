@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import shutil
 import zlib
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.block import loop
 from checkpointd.block.superblock import EpochId
-from checkpointd.block.tracking import era_map, evidence
+from checkpointd.block.tracking import dm_era, era_map, evidence
 from checkpointd.block.tracking.baseline import REGION_BYTES, REGIONS_MAX, Baseline, SyncPoints, decompress, difference
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.block.tracking.era_map import EraMapFormat
@@ -60,7 +63,7 @@ class Host:
     def write(self, region: int) -> None:
         overwrite(self.era_file, 4 * region, self.era.to_bytes(4, "little"))
         overwrite(self.volume, region * REGION_BYTES, os.urandom(512))
-        os.utime(self.era_file, ns=(0, self.volume.stat().st_ctime_ns))
+        os.utime(self.era_file, ns=(0, self.volume.stat().st_ctime_ns + 1))
 
     def write_offline(self, region: int) -> None:
         stamp = evidence.stamp(self.volume)
@@ -179,6 +182,7 @@ FAULTS: dict[str, Callable[[Host], object]] = {
     "record restored in place": restore_record_in_place,
     "record damaged": lambda host: overwrite(next(host.state.glob("disks/*.changes")), 20, b"?"),
     "era map lost": lambda host: host.era_file.unlink(),
+    "era map replaced": lambda host: os.replace(shutil.copy2(host.era_file, host.backup), host.era_file),
 }
 
 
@@ -205,6 +209,50 @@ def test_baseline_after_an_offline_write_outside_all_samples_is_none(host: Host,
     host.write_offline(9)
     assert host.modified()
     assert host.log.reopen(host.volume) is None
+
+
+@pytest.mark.parametrize("copy", [shutil.copyfile, shutil.copy2])
+@pytest.mark.parametrize("steps", ["rollback", "rollback start", "rollback stop start", "stop rollback start"])
+def test_baseline_after_a_rollback_of_the_era_map_omits_no_written_region(
+    host: Host, steps: str, copy: Callable[[Path, Path], object]
+) -> None:
+    def rollback() -> None:
+        copy(host.backup, host.era_file)
+        while host.era_file.stat().st_ctime_ns <= host.volume.stat().st_ctime_ns:
+            copy(host.backup, host.era_file)
+
+    copy(host.era_file, host.backup)
+    host.write_offline(7)  # waits for the next tick of the file times
+    host.write(7)
+    actions: dict[str, Callable[[], None]] = {
+        "rollback": rollback,
+        "start": host.start,
+        "stop": lambda: host.log.stop(host.era_file, host.volume),
+    }
+    for step in steps.split():
+        actions[step]()
+    assert dirty(host.baseline()) == ([5, 7] if steps.startswith("stop") else None)
+
+
+def test_first_run_without_dm_era_permits_the_next_boot(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.log.remove()
+    monkeypatch.setattr(loop, "attach", Mock(side_effect=OSError))
+    monkeypatch.setattr(dm_era, "release", Mock())
+    dm_era.create("ckpt-uuid-xvda", "/dev/null", SIZE, host.log, host.volume, nullcontext())
+    host.write_offline(7)
+    assert not host.modified()
+    assert host.log.reopen(host.volume) is None
+
+
+def test_crash_before_the_kernel_has_formatted_the_era_map_keeps_the_evidence(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.log.stop(host.era_file, host.volume)
+    monkeypatch.setattr(loop, "attach", Mock(side_effect=SystemExit))
+    with pytest.raises(SystemExit):
+        dm_era.create("ckpt-uuid-xvda", "/dev/null", SIZE, host.log, host.volume, nullcontext())
+    assert not host.modified()
+    assert dirty(host.log.reopen(host.volume)) == [5]
 
 
 def test_written_since_a_crash_in_an_earlier_boot_is_true_for_a_file_changed_in_this_boot(host: Host) -> None:

@@ -46,11 +46,40 @@ static bool zero(const void *data, uint64_t bytes)
     return true;
 }
 
+/* Set the era map's modification time to `ahead` seconds from now. */
+static int touch_era_map(struct disk *disk, time_t ahead)
+{
+    struct timespec times[2] = { { .tv_nsec = UTIME_OMIT } };
+
+    clock_gettime(CLOCK_REALTIME, &times[1]);
+    times[1].tv_sec += ahead;
+    disk->era_time = times[1];
+    return futimens(disk->era_map, times) != 0 ? -errno : 0;
+}
+
+/* Rewrite the era map if another process has changed it, because the next touch_era_map() would hide that. Returns 1 if
+ * it was rewritten, 0, or -errno. */
+static int repair_era_map(const struct disk *disk)
+{
+    size_t bytes = (size_of(disk) + CK_REGION_BYTES - 1) / CK_REGION_BYTES * sizeof *disk->eras;
+    struct stat status;
+
+    if (fstat(disk->era_map, &status) != 0)
+        return -errno;
+    if (status.st_mtim.tv_sec == disk->era_time.tv_sec && status.st_mtim.tv_nsec == disk->era_time.tv_nsec)
+        return 0;
+    ssize_t n = pwrite(disk->era_map, disk->eras, bytes, 0);
+    return n == (ssize_t)bytes ? 1 : n < 0 ? -errno : -ENOSPC;
+}
+
 /* Put the era of a batch's regions on stable storage. */
 static int write_intent(struct disk *disk, const struct disk_io *writes, uint32_t nr, uint32_t era)
 {
-    bool changed = false;
+    int rc = repair_era_map(disk);
+    bool changed = rc > 0;
 
+    if (rc < 0)
+        return rc;
     for (uint32_t i = 0; i < nr; i++) {
         uint64_t region = writes[i].block * DISK_BLOCK / CK_REGION_BYTES;
 
@@ -62,22 +91,14 @@ static int write_intent(struct disk *disk, const struct disk_io *writes, uint32_
         disk->eras[region] = era;
         changed = true;
     }
+    if (changed && (rc = touch_era_map(disk, 0)) != 0)
+        return rc;
     return changed && fdatasync(disk->era_map) != 0 ? -errno : 0;
-}
-
-/* Set the era map's modification time to `ahead` seconds from now. */
-static int touch_era_map(const struct disk *disk, time_t ahead)
-{
-    struct timespec times[2] = { { .tv_nsec = UTIME_OMIT } };
-
-    clock_gettime(CLOCK_REALTIME, &times[1]);
-    times[1].tv_sec += ahead;
-    return futimens(disk->era_map, times) != 0 ? -errno : 0;
 }
 
 /* Write one block. Wherever this process is killed, the volume's change time is not after the era map's modification
  * time, so a later change time proves a write by another process (block/tracking/change_log.py). */
-static int write_block(const struct disk *disk, const void *data, uint64_t offset)
+static int write_block(struct disk *disk, const void *data, uint64_t offset)
 {
     int rc = touch_era_map(disk, WRITE_START_S);
 

@@ -25,6 +25,7 @@ struct disk {
     int memory;             /* the write log's file; owned */
     int era_map;            /* owned */
     uint32_t *eras;         /* the content of that file; only the thread uses it */
+    struct timespec era_time; /* the modification time that the thread has last given that file */
     int wanted;             /* eventfd: the write log is half full; owned */
     int kick;               /* the guest thread's eventfd */
     struct ck_write_log *wlog;

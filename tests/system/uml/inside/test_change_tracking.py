@@ -170,6 +170,12 @@ def test_damaged_metadata_costs_the_baseline_and_not_the_start(dom0: Dom0) -> No
     assert live(dom0.tracker()) is None
 
 
+def assert_untracked(dom0: Dom0) -> None:
+    record = dom0.log.load()
+    assert record is not None, "the next boot needs it"
+    assert (record.points, record.map_name, record.dirty) == ((), "", b"")
+
+
 def test_missing_module_costs_the_baseline_and_not_the_start(dom0: Dom0) -> None:
     dom0.synced()
     dom0.remove()
@@ -182,7 +188,7 @@ def test_missing_module_costs_the_baseline_and_not_the_start(dom0: Dom0) -> None
     finally:
         loader.write_text(original, encoding="ascii")
     assert dm.names("ckpt-") == [DEVICE]
-    assert dom0.log.load() is None
+    assert_untracked(dom0)
 
 
 def test_era_device_left_by_a_killed_script_is_replaced(dom0: Dom0) -> None:
@@ -204,4 +210,4 @@ def test_online_growth_keeps_tracking_until_the_map_is_too_small(dom0: Dom0) -> 
         os.truncate(dom0.volume, regions * REGION_BYTES)
         resize.grow(dom0.run_dir, UUID)
         write(device, regions - 1)
-        assert dom0.log.load() is None
+        assert_untracked(dom0)

@@ -1,0 +1,63 @@
+"""Detects writes to the volumes of a replica between two sessions, which the journal's samples would mostly miss.
+
+UUID.stamps beside the journal has the Stamp of each volume from the end of a session until the volumes are opened
+again. After a crash there is no such file, and the samples are the only evidence.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from checkpointd.block.tracking import evidence
+from checkpointd.block.tracking.evidence import Stamp
+from checkpointd.block.volume import identity
+from checkpointd.secondary.disk.store import DiskFailedError
+from checkpointd.util import atomic, codec
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    from checkpointd.secondary.disk.files import DirectFile
+
+log = logging.getLogger(__name__)
+
+
+class ReplicaStamps:
+    """The stamps of one guest's closed volumes, by their identity."""
+
+    def __init__(self, journal: Path) -> None:
+        self._path = journal.with_suffix(".stamps")
+
+    def store(self, volumes: Iterable[DirectFile]) -> None:
+        """Store the stamps of volumes that are synced and about to be closed. An error is only logged."""
+        try:
+            opened = (volume.identify() for volume in volumes)
+            stamps = {each.identity: evidence.stamp(each.source) for each in opened}
+            atomic.put(self._path.parent, self._path.name, codec.dumps(stamps))
+        except OSError as error:
+            log.warning(
+                "Cannot store %s: %s. Until the next session, the volumes are verified only by samples. Check the free "
+                "space of --state-dir.",
+                self._path,
+                error.strerror,
+            )
+
+    def is_modified(self, volume: Path) -> bool:
+        """Return whether the kernel shows a write to a volume since store()."""
+        with suppress(OSError, codec.CodecError):
+            if then := codec.loads(dict[str, Stamp], self._path.read_bytes()).get(identity(volume)):
+                changed = evidence.written_since(volume, then, closed=True)
+                return changed and not evidence.only_metadata_changed(volume, then)
+        return False
+
+    def remove(self) -> None:
+        """Remove the stamps durably, before the first write to a volume. Raises DiskFailedError."""
+        try:
+            atomic.remove(self._path.parent, self._path.name)
+        except OSError as error:
+            raise DiskFailedError(
+                f"Cannot remove {self._path}: {error.strerror}. The volumes are unchanged. Make --state-dir writable."
+            ) from error
