@@ -30,6 +30,8 @@ ETHERTYPE_IPV4: Final = b"\x08\x00"
 ETHERTYPE_IPV6: Final = b"\x86\xdd"
 ETHERTYPE_ARP: Final = b"\x08\x06"
 _ETHERTYPE_RARP, _ETHERTYPE_LLDP = b"\x80\x35", b"\x88\xcc"
+# The destination MAC addresses of spanning tree, LACP and CDP, which only the next switch receives.
+_SWITCH_PROTOCOLS: Final = tuple(map(bytes.fromhex, ("0180c2000000", "0180c2000002", "01000ccccccc")))
 _VLAN_TYPES: Final = (b"\x81\x00", b"\x88\xa8")  # IEEE 802.1Q and 802.1ad
 _TAGS_END: Final = VIRTIO_HEADER + 12 + 2 * 4  # offset; at most two tags
 ARP_PREFIX: Final = b"\x00\x01\x08\x00\x06\x04"  # Ethernet, IPv4, and the lengths of their addresses (RFC 826)
@@ -264,7 +266,8 @@ def _parse_link_layer(vlan: bytes, path: bytes, ethertype: bytes, body: bytes) -
     """Parse the payload of a frame that is not IP."""
     if ethertype != ETHERTYPE_ARP:
         purposes = {_ETHERTYPE_RARP: Purpose.ANNOUNCEMENT, _ETHERTYPE_LLDP: Purpose.MAINTENANCE}
-        return Datagram((vlan, path, ethertype), (body,), purposes.get(ethertype, Purpose.DATA))
+        default = Purpose.MAINTENANCE if path.startswith(_SWITCH_PROTOCOLS) else Purpose.DATA
+        return Datagram((vlan, path, ethertype), (body,), purposes.get(ethertype, default))
     if len(body) < 28 or not body.startswith(ARP_PREFIX):
         return None
     flow = (vlan, path, ethertype, body[:28])  # each distinct message, as in neighbour discovery

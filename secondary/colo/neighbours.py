@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 # Router, solicited and override (RFC 4861, 4.4). Without the router flag the VM would delete its routes through that
 # neighbour. For a host, the flag has no effect.
 _ADVERTISEMENT_FLAGS: Final = 0xE0
+_BROADCAST: Final = b"\xff" * 6
 _REQUESTS_MAX: Final = 64  # unanswered requests, which each waiting frame searches; the VM repeats a dropped one
 
 _Link = tuple[int, bytes, int]  # interface, VLAN, and the length of an IP address
@@ -62,7 +63,7 @@ class NeighbourProxy:
 
     def learn(self, interface: int, binding: Station) -> None:
         """Record a neighbour's MAC address, from an ARP or neighbour discovery message."""
-        if _is_unicast(binding.mac):
+        if binding.mac != _BROADCAST:  # a cluster of firewalls may have a multicast address
             key = _key(interface, binding)
             self._next_hops.pop(key, None)
             self._bindings.put(key, binding.mac)
@@ -121,12 +122,18 @@ class NeighbourProxy:
                 self._answer(key, min(macs, key=lambda mac: (link, mac) in self._vm_macs), inferred=True)
 
     def end_run(self, waiting: Iterable[tuple[int, Station]]) -> None:
-        """Correct each answer that has caused a mismatch, and forget the VM. `waiting`: as in vm_request()."""
+        """Correct each wrong or missing answer that has caused a mismatch, and forget the VM. `waiting`: as in
+        vm_request().
+        """
         corrections = {}
         for interface, receiver in waiting:
             key = _key(interface, receiver)
-            if (used := self._vm_next_hops.get(key)) != receiver.mac and _is_unicast(receiver.mac):
+            used = self._vm_next_hops.get(key)
+            if used != receiver.mac and _is_unicast(receiver.mac) and (used or self._may_be_routed(key)):
                 corrections[key[0], used] = receiver.mac
+        for key in self._requests:  # such as for a second address of a router
+            if correct := corrections.get((key[0], None)):
+                self._bindings.put(key, correct)
         for key, (mac, inferred) in self._answers.items():
             if correct := corrections.get((key[0], mac)):
                 if inferred:

@@ -67,8 +67,9 @@ class SentState(NamedTuple):
         """
         if self.last.flags & SYN or distance(segment.seq, self.last.ack) < 0:
             return False
-        if self.syn and distance(segment.ack, self.syn[0]) == 1 and distance(segment.seq, self.syn[1]) < _COOKIE_SLACK:
-            return False  # as a SYN cookie, it would open the connection again
+        # As a SYN cookie, it would open the connection again. Linux checks only the difference of the two numbers.
+        if self.syn and abs(distance(segment.ack - segment.seq, self.syn[0] + 1 - self.syn[1])) < _COOKIE_SLACK:
+            return False
         # The last ack of a connection would cause a reset.
         return not (self.fin and segment.ack == self.end and end_of(segment) == segment.seq)
 
@@ -83,6 +84,15 @@ def summarize(state: SentState | None, segment: Segment) -> SentState:
     if distance(end, state.end) > 0:
         return SentState(end, last, state.syn, bool(flags & FIN))
     return SentState(state.end, last, state.syn, state.fin or (bool(flags & FIN) and end == state.end))
+
+
+def _reset_after(reset: int | None, segment: Segment) -> int | None:
+    """Return the sequence number at which a VM has reset the connection, once it has also sent `segment`; None: it has
+    not. A reset without an ack only answers a stray segment, and replaces no earlier one.
+    """
+    if not segment.flags & RST:
+        return None
+    return segment.seq if reset is None or segment.flags & ACK else reset
 
 
 class _Ranges:
@@ -117,8 +127,8 @@ class TcpStream:
     """One connection of the secondary VM, from its base checkpoint on. `size` is the memory it holds, in bytes."""
 
     __slots__ = (
-        "_acked", "_chunks", "_data_end", "_end", "_fin", "_paths", "_primary_end", "_primary_reset", "_received",
-        "_reset", "_resets", "_sent", "_sent_syn", "base", "reopened", "size",
+        "_acked", "_chunks", "_data_end", "_end", "_fin", "_incomparable", "_paths", "_primary_end", "_primary_reset",
+        "_received", "_reset", "_resets", "_sent", "base", "reopened", "size",
     )  # fmt: skip
 
     def __init__(self, base: SentState | None) -> None:
@@ -136,9 +146,9 @@ class TcpStream:
         # For output that only the secondary VM sends.
         self._data_end: int | None = None  # the position after its highest payload or FIN
         self._primary_end: int | None = None  # the sequence number after the primary VM's highest, compared or not
-        self._reset: int | None = None  # the sequence number of its last segment, if that was a reset
+        self._reset: int | None = None  # see _reset_after()
         self._primary_reset: int | None = None  # the same for the primary VM
-        self._sent_syn = False  # for a new connection
+        self._incomparable = False  # it has sent a new SYN, or payload or FIN while `reopened`
 
     @property
     def progress(self) -> int | None:
@@ -147,14 +157,14 @@ class TcpStream:
 
     def is_followed(self, progress: int | None) -> bool:
         """Return whether the primary VM has sent as far as `progress`, and has also sent any reset."""
-        if self._sent_syn or self._reset is not None:
-            return self._reset == self._primary_reset and not self._sent_syn
+        if self._incomparable or self._reset not in (None, self._primary_reset):
+            return False
         end = self.base.end if self._primary_end is None and self.base else self._primary_end
         return progress is None or (end is not None and distance(end, progress) >= 0)
 
     def add_primary(self, segment: Segment) -> None:
         """Record a segment of the primary VM on its arrival. Call compare() once all earlier frames have matched."""
-        self._primary_reset = segment.seq if segment.flags & RST else None
+        self._primary_reset = _reset_after(self._primary_reset, segment)
         if self._primary_reset is None:
             self._inherit(segment)
             self._raise_primary_end(end_of(segment))
@@ -171,16 +181,17 @@ class TcpStream:
         """Record a segment of the secondary VM."""
         _, _, _, path, seq, ack, flags, _, payload = segment
         if flags & RST:
-            self._reset = seq
+            self._reset = _reset_after(self._reset, segment)
             reset = (seq, ack, flags, path)
             if reset not in self._resets:
                 self._resets = [*self._resets[1 - _VARIANTS_MAX :], reset]
             return
         if flags & SYN:
-            self._sent_syn |= self.base is None or not self.base.is_continued_by(segment)
-            self.reopened |= self._sent_syn
+            self._incomparable |= self.base is None or not self.base.is_continued_by(segment)
+            self.reopened |= self._incomparable
             return
         if self.reopened:
+            self._incomparable |= bool(payload or flags & FIN)
             return
         self._reset = None  # any reset was the reply to a stray segment
         start = self._note(segment, seq)

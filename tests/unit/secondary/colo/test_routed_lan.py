@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from checkpointd.secondary.colo.comparator import ComparatorLimits
-from tests.support.ethernet import ACK, FIN, RST, SYN, V4, V6, Flow
+from tests.support.ethernet import ACK, FIN, RST, SYN, URG, V4, V6, Flow
 from tests.unit.secondary.colo.test_comparator import Rig
 
 INTERVAL = 100  # ns
@@ -52,6 +52,13 @@ AFTER_REQUEST: dict[str, tuple[Frames, Frames]] = {
     "reset by the client": (lambda f: [], lambda f: [f.tcp(53, 0, flags=RST)]),
     "ports reused": (lambda f: [f.tcp(7000, 10, flags=SYN | ACK)], lambda f: [f.tcp(9, 0, flags=SYN)]),
     "ports reused, SYN lost": (lambda f: [f.tcp(7000, 10, flags=SYN | ACK)], lambda f: []),
+    "closed by both": (lambda f: [f.tcp(100, 54, b"ok", FIN | ACK)], lambda f: [f.tcp(53, 100, flags=FIN | ACK)]),
+    "retransmitted": (lambda f: [f.tcp(100, 53, b"ok")], lambda f: [f.tcp(50, 100, b"pay")]),
+    "answered through another router": (lambda f: [to(f, 2, BACKUP_MAC).tcp(100, 53, b"ok")], lambda f: []),
+    "answered in an unparsed frame": (
+        lambda f: [f.tcp(100, 53, b"!", ACK | URG), f.tcp(101, 0, flags=RST)],
+        lambda f: [],
+    ),
     "history evicted": (lambda f: [f.on_port(port).tcp(0, 0) for port in range(4)], lambda f: []),
 }
 
@@ -75,6 +82,15 @@ def test_segment_with_valid_syn_cookie_is_not_replayed(flow: Flow, payload: byte
     """The records of the guest's reply and reset may have been lost."""
     rig = Rig(flow.tcp(99, 50, flags=SYN | ACK), *[flow.tcp(100, 50, b"hello")] * greeting)
     rig.input(flow.reverse().tcp(50, 100, payload))
+    rig.start(rig.checkpoint())
+    assert rig.delivered() == []
+
+
+@pytest.mark.parametrize(("sent", "received"), [(1, 0), (3, 0), (40, 40), (42, 40), (5000, 5003)])
+def test_later_segment_with_valid_syn_cookie_is_not_replayed(flow: Flow, sent: int, received: int) -> None:
+    """Linux checks only the difference between the ack and sequence numbers, which an echo service preserves."""
+    rig = Rig(flow.tcp(99, 50, flags=SYN | ACK), flow.tcp(100, 50 + received, bytes(sent)))
+    rig.input(flow.reverse().tcp(50 + received, 100 + sent, b"pay"))
     rig.start(rig.checkpoint())
     assert rig.delivered() == []
 
@@ -148,6 +164,28 @@ def test_earlier_reset_of_both_vms_for_stray_segment_hides_no_divergence(flow: F
     rig, stray = Rig(flow.tcp(100, 50)), flow.tcp(7000, 0, flags=RST)
     rig.primary(stray)
     rig.secondary(stray, flow.tcp(100, 50, flags=RST | ACK))
+    assert divergence_after_interval(rig) == "secondary-only"
+
+
+@pytest.mark.parametrize("name", [*CLOSES, "data"])
+@pytest.mark.parametrize("noise", ["stray SYN", "later reset of both VMs", "acks of both VMs"])
+def test_other_segments_on_the_connection_hide_no_divergence(name: str, noise: str) -> None:
+    rig = Rig(V4.tcp(100, 50))
+    if noise == "stray SYN":
+        rig.input(V4.reverse().tcp(7000, 0, flags=SYN))
+    before = [V4.tcp(100, 50)] * (noise == "acks of both VMs")
+    after = [V4.tcp(7000, 0, flags=RST)] * (noise == "later reset of both VMs")
+    rig.secondary(*before, *COMPARABLE[name](V4), *after)
+    rig.primary(*before, *after)
+    assert divergence_after_interval(rig) == "secondary-only"
+
+
+@pytest.mark.parametrize("interface", [0, 1])
+def test_duplicate_datagram_of_secondary_vm_diverges(interface: int) -> None:
+    rig = Rig()
+    rig.primary(V4.udp(b"a"))
+    rig.secondary(V4.udp(b"a"))
+    rig.secondary(V4.udp(b"a"), interface=interface)
     assert divergence_after_interval(rig) == "secondary-only"
 
 
@@ -251,6 +289,40 @@ def test_gateways_requested_in_other_order_cost_one_checkpoint(flow: Flow) -> No
         rig.start(rig.checkpoint())
 
 
+@pytest.mark.parametrize("first", [254, 2], ids=["name server", "gateway of another subnet"])
+def test_second_address_of_router_costs_at_most_one_checkpoint(flow: Flow, first: int) -> None:
+    """Such as the global and the link-local address of an IPv6 router."""
+    rig, earlier = Rig(), to(flow, first, VIRTUAL_MAC).udp(b"")
+    for _ in range(2):
+        rig.start(rig.checkpoint())
+        rig.primary(earlier)
+        rig.secondary(earlier)
+        found = resolve(rig, flow, 253)
+        rig.primary(to(flow, 3, VIRTUAL_MAC).udp(b""))
+    assert found | answers(rig, flow) == {253: VIRTUAL_MAC}
+
+
+def test_request_for_absent_neighbour_costs_at_most_one_checkpoint(flow: Flow) -> None:
+    rig = Rig()
+    for _ in range(2):
+        rig.start(rig.checkpoint())
+        found = resolve(rig, flow, 7, 254)
+        rig.primary(to(flow, 2, VIRTUAL_MAC).udp(b""))
+    assert (found | answers(rig, flow)).get(254) == VIRTUAL_MAC
+
+
+def test_gateway_resolves_to_multicast_address_of_firewall_cluster(flow: Flow) -> None:
+    rig, mac = Rig(), bytes.fromhex("01005e0000fe")
+    rig.input(to(flow, 254, mac).reverse().address_reply())
+    assert resolve(rig, flow, 254) == {254: mac}
+
+
+def test_link_local_gateway_resolves_to_address_in_router_advertisement() -> None:
+    rig, router = Rig(), replace(V6, destination=b"\xfe\x80" + bytes(14))
+    rig.input(to(router, 254, MASTER_MAC).reverse().ip(58, b"\x86" + bytes(15) + b"\1\1" + VIRTUAL_MAC))
+    assert resolve(rig, router, 254) == {254: VIRTUAL_MAC}
+
+
 def test_address_that_primary_vm_is_resolving_is_left_to_network(flow: Flow) -> None:
     rig = Rig(to(flow, 7, MASTER_MAC).udp(b""))
     rig.primary(to(flow, 7).address_request(), to(flow, 2, VIRTUAL_MAC).udp(b""))
@@ -288,12 +360,19 @@ MAINTENANCE = {
     **{f"IGMP {n}": replace(V4, extension=b"\x94\4\0\0").ip(2, bytes((n,)) + bytes(7)) for n in (17, 18, 22, 23, 34)},
     **{f"MLD {n}": replace(V6, extension=bytes(6)).ip(58, bytes((n,)) + bytes(23)) for n in (130, 131, 132, 143)},
     "LLDP": V4.ethernet(0x88CC, bytes(30)),
+    "spanning tree": to(V4, 0, bytes.fromhex("0180c2000000")).ethernet(38, b"\x42\x42\3" + bytes(35)),
+    "LACP": to(V4, 0, bytes.fromhex("0180c2000002")).ethernet(0x8809, bytes(110)),
+    "CDP": to(V4, 0, bytes.fromhex("01000ccccccc")).ethernet(40, b"\xaa\xaa\3" + bytes(37)),
+    "padded probe": V4.arp() + bytes(18),
+    "probe with a priority tag": replace(V4, tags=b"\x81\0\xe0\0").arp(),
+    "solicitation with a nonce": replace(V6, source=bytes(16)).ip(58, b"\x87" + bytes(7) + V6.source + b"\x0e\1nonce!"),
 }
 CLAIMS = {
     **{f"announcement, {name}": each.announcement() for name, each in FLOWS.items()},
     **{f"reply, {name}": each.address_reply() for name, each in FLOWS.items()},
     "router advertisement": V6.ip(58, b"\x86" + bytes(15)),
     "redirect": V6.ip(58, b"\x89" + bytes(39)),
+    "802.1X": to(V4, 0, bytes.fromhex("0180c2000003")).ethernet(0x888E, bytes(4)),
     "VRRP": V4.ip(112, bytes(12)),
     "DHCP": replace(V4, ports=(68, 67)).udp(b"request"),
     "ICMPv6 in IPv4": V4.ip(58, b"\x85" + bytes(7)),
