@@ -323,6 +323,8 @@ def _protect(
             record = update(
                 lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(secondary, domain.info.disks)
             )
+        if options.unsafe_output:
+            record = update(lambda old: replace(old, unbuffered=True))
         if unprotected:
             domain.output.unplug()
         epochs = EpochAllocator(records, info.uuid)
@@ -363,9 +365,12 @@ def _protect(
         )
 
         def changed(change: StateChange) -> None:
-            if change.state == PrimaryState.PROTECTED and record.conflict:  # the peer's copy has been discarded
-                with suppress(StateError):
-                    records.update(info.uuid, lambda old: replace(old, conflict=None))
+            with suppress(StateError):
+                if any(risk.code == "output-bypass" for risk in domain.unsafe):
+                    records.update(info.uuid, lambda old: replace(old, unbuffered=True))
+                if change.state == PrimaryState.PROTECTED and (record.conflict or record.unbuffered):
+                    # A conflicting copy has been discarded, and the replica has all writes from before this engine.
+                    records.update(info.uuid, lambda old: replace(old, conflict=None, unbuffered=options.unsafe_output))
 
         service.on_progress = on_progress
         status = _run_engine(stack, options, info, service, metrics, stop, changed)
@@ -405,9 +410,9 @@ def _run_engine(
     history = stack.enter_context(HistoryWriter(options.state_dir))
 
     def publish(change: StateChange) -> None:
+        on_state(change)
         history.add(change)
         systemd.notify(systemd.status(change.state))
-        on_state(change)
 
     engine.on_state = publish
     engine.on_colo_event = history.add

@@ -225,7 +225,7 @@ def objection(record: Ownership, disks: Comparison, *, running: bool, replica: b
         case Reason.WRITES_MISSING:
             hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` to use this one."
             return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
-        case Reason.BOTH_CHANGED | Reason.UNRELATED:
+        case Reason.BOTH_CHANGED | Reason.UNRELATED | Reason.UNBUFFERED:
             return split_brain(record.display_name, disks.reason, disks.path)
         case Reason.NOT_COMPARED:
             return Problem(RefusalCode.NOT_COMPARED, text, "Retry.")

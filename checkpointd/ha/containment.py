@@ -42,6 +42,7 @@ class Reason(Enum):
     WRITES_MISSING = Verdict.DIVERGED, "has writes that are missing from the primary's volume, as after a restore"
     NO_RECORD = Verdict.UNKNOWN, "is of unknown origin: no current ownership record describes it"
     UNRELATED = Verdict.UNKNOWN, "has no history in common with the primary's (a clone, a restore, or a forced start)"
+    UNBUFFERED = Verdict.UNKNOWN, "may have confirmed writes that the primary's lacks: its output was not buffered"
     NOT_COMPARED = Verdict.UNKNOWN, "has not been compared with the primary's volume yet"
     MODIFIED = Verdict.DIVERGED, "or its journal was replaced or modified outside checkpointd"
     UNVERIFIED = Verdict.UNKNOWN, "cannot be verified: its volume, journal or change log is missing or damaged"
@@ -167,5 +168,5 @@ def _compare_generations(record: Ownership, source: Lineage) -> Reason | None:
     # Every term of a cluster adds a generation, so the source may have dropped all common ones but its origin.
     truncated = record.cluster is not None and reason is Reason.BOTH_CHANGED and len(theirs) == GENERATIONS_MAX
     if truncated and set(ours) & set(theirs) == {origin_of(ours)} == {origin_of(theirs)}:
-        return None
-    return reason
+        reason = None
+    return reason or (Reason.UNBUFFERED if record.unbuffered else None)

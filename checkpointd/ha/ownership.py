@@ -146,6 +146,7 @@ class Ownership:
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
     handed_over: int = 0  # the last epoch of a switchover, from which the peer may have started `domain`; 0: none
+    unbuffered: bool = False  # output may have left this host before its epoch was acked, unknown to the peer
     colo: bool = False  # in a pair: the peer has protected the guest in COLO mode, and no --mode was given here since
     cluster: StoredRecord | None = None  # None: the guest is not in a cluster
 
@@ -245,6 +246,7 @@ class Ownership:
             peer=PeerAddress(peer),
             conflict=None,
             handed_over=0,
+            unbuffered=False,
         )
 
     def without_replica(self, *, final: bool = False) -> Ownership:

@@ -225,7 +225,7 @@ class End:
 class GuestCondition(StrEnum):
     """The state in which a lost engine has left its guest. If the guest has ended, the supervisor sends End instead."""
 
-    RELEASED = "released"  # the guest runs with unbuffered output, or another program has stopped it
+    RELEASED = "released"  # the guest runs with its output blocked, or another program has stopped it
     STRANDED = "stranded"  # the guest is suspended, or soon will be, because of the lost engine
 
 

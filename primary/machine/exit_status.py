@@ -55,7 +55,9 @@ class ExitStatus:
 
     def apply_to(self, record: Ownership) -> Ownership:
         """Return the guest's ownership record, updated with this result."""
-        if self.failed_over or self.switched_over:
+        if self.switched_over:  # the secondary has every write
+            return replace(record.superseded(), unbuffered=False)
+        if self.failed_over:
             return record.superseded()
         record = replace(record, conflict=self.split_brain or record.conflict)
         if self.replicated:

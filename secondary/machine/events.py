@@ -180,7 +180,7 @@ class DisksFlushed(SecondaryEvent):
 class EngineLostReceived(SessionEvent):
     """The supervisor on the primary's host reports that the session's engine is lost."""
 
-    released: bool  # the guest runs with unbuffered output, or was stopped externally; otherwise it is stalled
+    released: bool  # the guest runs with its output blocked, or was stopped externally; otherwise it is stalled
     detail: str
     now_ns: int
 

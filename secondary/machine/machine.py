@@ -824,7 +824,7 @@ class SecondaryMachine(MachineState):
         self._enter(SecondaryState.PROMOTING, self.reason)
         if step is FailoverStep.FENCED:
             handover = self.committed if self.handover else None
-            complete = self.handover or not (self.defects or self.peer.ahead_ns or self.peer.released)
+            complete = self.handover or not (self.defects or self.peer.ahead_ns)
             merge = self.session.needs_overlay
             self._emit(ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch, handover, merge, complete))
         elif step is FailoverStep.RESUMED:

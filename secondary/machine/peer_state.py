@@ -46,7 +46,6 @@ class PeerState:
         self.host_reported_lost = False
         self.unreachable_ns = 0  # at the last tick; 0: within the peer timeout, or a message has arrived since
         self.last_contact_ns = 0  # as of the last tick
-        self.released = False  # the supervisor has released output that the replica's epoch does not include
         self._restart_ns = engine_restart_ns
         self._lost_ns = 0  # when an engine was last lost
         self._ran_until_ns = 0  # the guest is known to have run until then
@@ -93,11 +92,11 @@ class PeerState:
             self.competitor = CompetingEngine.REJECTED
 
     def on_engine_reported_lost(self, now_ns: int, *, released: bool) -> None:
-        """Record the supervisor's report. `released`: the guest runs with unbuffered output."""
+        """Record the supervisor's report. `released`: the guest runs with its output blocked."""
         if not self.engine_lost:
             self.on_engine_detached(now_ns)
         if released:
-            self._ran_until_ns, self.released = now_ns, True
+            self._ran_until_ns = now_ns
         self.engine = EngineStatus.REPORTED_LOST
         self.guest = OldGuestStatus.RUNNING if released else OldGuestStatus.STALLED
 
@@ -137,7 +136,6 @@ class PeerState:
         # In the states after ENGINE_LOST, the loss shows only in that no message has arrived since.
         lost = self.engine_lost or self._lost_ns > self.last_contact_ns
         self._outdated_ns = self._lost_ns if lost else None
-        self.released &= lost
 
     def assume_running(self, neighbours_ns: int) -> None:
         """Assume that the guest runs, because another guest's engine on its host was reachable at `neighbours_ns`."""

@@ -53,6 +53,29 @@ def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> 
 # -------------------------------------------------------------------- ancestry
 
 
+@pytest.mark.parametrize("then", ["failover", "switchover", "failover with buffered output"])
+def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_writes(hosts: Hosts, then: str) -> None:
+    alpha, beta = hosts
+    alpha.environment["CHECKPOINTD_UNSAFE_OUTPUT"] = "yes"
+    guest, primary, secondary = protected(alpha, beta, timeout="1s")
+    del alpha.environment["CHECKPOINTD_UNSAFE_OUTPUT"]
+    if then == "failover with buffered output":
+        assert primary.stop() == 0
+        primary = alpha.protect(beta)
+    if then == "switchover":
+        alpha.do("switchover", NAME)
+        primary.wait()
+        beta.write(NEWER)
+    else:
+        fail_over(beta, guest, primary, secondary)
+    alpha.start_secondary()
+    if then == "failover":
+        assert_split_brain(beta, alpha, "old")
+        alpha.do("discard", NAME)
+    beta.protect(alpha)
+    until(lambda: alpha.has(NEWER), "the resync")
+
+
 def diverge(alpha: Host, beta: Host) -> Daemon:
     """Move the guest to beta and write there, then force it to boot from alpha's stale disk. Returns the secondary."""
     guest, primary, secondary = protected(alpha, beta)

@@ -457,9 +457,9 @@ class XenDomain:
             Problem("output-bypass", f"Output can leave before it is acknowledged. {each.message}", each.hint)
             for each in bypasses
         ]
+        self.unsafe = [*accepted, *risks]
         if risks and not self._allow.output:
             return replace(risks[0], hint=f"{risks[0].hint} Then restart protection of domain {self._info.domid}.")
-        self.unsafe = [*accepted, *risks]
         if changes := device_changes(self._devices, devices):
             return Problem(
                 "devices-changed",

@@ -41,6 +41,7 @@ CONTAINED, DIVERGED, UNKNOWN = Verdict
 RECORDS = {
     "replica": (RECORD, CONTAINED),
     "former owner": (labelled(VolumeContent.GUEST), CONTAINED),
+    "unbuffered output": (replace(labelled(VolumeContent.GUEST), unbuffered=True), UNKNOWN),
     "missing": (Ownership(WEB), UNKNOWN),
     "restored": (RECORD.restored(), UNKNOWN),
     "corrupt": (Ownership(WEB, owner=None), UNKNOWN),

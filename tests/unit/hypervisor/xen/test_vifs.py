@@ -219,6 +219,7 @@ def test_bypass_added_under_protection_ends_protection(
     until(lambda: domain.problem, "the error")
     assert "Output can leave before it is acknowledged" in str(domain.problem)
     assert kind in str(domain.problem).lower()
+    assert "output-bypass" in [risk.code for risk in domain.unsafe], "the ownership record depends on it"
 
 
 def test_bypass_with_unsafe_output_is_listed_while_it_exists(

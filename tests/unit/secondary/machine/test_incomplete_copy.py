@@ -10,7 +10,7 @@ from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId, StoredRe
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
-from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, committed, feed, final, hello, in_standby
+from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, feed, hello, in_standby
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,10 +23,10 @@ HISTORIES: dict[str, tuple[Sequence[ev.SecondaryEvent], bool]] = {
     "secondary VM": ([VOUCH], True),
     "disks of a lost VM": ([VOUCH, ev.SecondaryVmEnded("crash", has_disks=True)], True),
     "checkpoint behind a lost VM": ([VOUCH, ev.SecondaryVmEnded("crash")], False),
-    "blocked output": ([ev.EngineLostReceived(1, False, "killed", 0)], True),
-    "briefly released output": ([RELEASED], False),
-    "released output, new engine": ([RELEASED, RESTARTED], False),
-    "released output, new checkpoint": ([RELEASED, RESTARTED, ev.Tick(1, 0), final(5, 2), committed(5)], True),
+    # The supervisor releases the guest, but not its output.
+    "stranded guest": ([ev.EngineLostReceived(1, False, "killed", 0)], True),
+    "released guest": ([RELEASED], True),
+    "released guest, new engine": ([RELEASED, RESTARTED], True),
     "stale": ([ev.Tick(0, MAX_UNREACHABLE_NS + 1)], False),
 }
 
