@@ -510,7 +510,8 @@ class SecondaryService:
                 self._answer_start(peer, header, request, volumes)
 
         def probe() -> None:
-            self._server.post(partial(answer, check.probe_for_boot(disks)))
+            with self._reporting(uuid):
+                self._server.post(partial(answer, check.probe_for_boot(disks)))
 
         self._start_checks = [each for each in self._start_checks if each[1].running]
         if sum(guest == uuid for guest, _ in self._start_checks) < MAX_START_CHECKS:
@@ -644,12 +645,16 @@ class SecondaryService:
         """
         if driver is not None and (driver.ram_pages >= info.ram_pages or driver.failed_over):
             return 0
-        return sum(self._each(lambda other: 0 if other is driver else other.ram_pages))
+        return self._replica_pages(without=driver)
+
+    def _replica_pages(self, *, without: GuestDriver | None = None) -> int:
+        pages = self._each(lambda each: 0 if each is without else each.ram_pages)
+        return sum(pages) + sum(each.ram_pages for each in self._quarantined.values())
 
     def _check_vm_memory(self) -> str | None:
         journal = self._options.disk_journal
         vm_bytes = sum(secondary_vm_memory(info, journal) for info in self._each(lambda each: each.secondary_vm_guest))
-        return self._admission.check_secondary_vms(sum(self._each(lambda each: each.ram_pages)), vm_bytes)
+        return self._admission.check_secondary_vms(self._replica_pages(), vm_bytes)
 
     def _admit(self, record: Ownership) -> GuestDriver:
         """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
@@ -784,8 +789,9 @@ class SecondaryService:
         metrics.internal_error()
         if problem != self._internal_errors.get(uuid):
             self._internal_errors[uuid] = problem
-            driver = self._drivers.get(uuid)
-            events = "".join(f"\n{line}" for line in driver.trace.lines()[-EVENTS_LOGGED:]) if driver else ""
+            events = ""
+            with suppress(Exception):  # there may be no driver, or the same bug may affect its trace
+                events = "".join(f"\n{line}" for line in self._drivers[uuid].trace.lines()[-EVENTS_LOGGED:])
             log.error("%s: %s Other guests are not affected.%s", uuid, problem, events, exc_info=error)
 
     def _quarantine(self, uuid: str, error: Exception) -> None:

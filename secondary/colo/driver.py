@@ -159,9 +159,13 @@ class SecondaryVmDriver:
             self._compare()  # the VM's input queue may have been full
 
     def interrupt(self) -> None:
-        """Make a rollback fail soon, unless the VM is the copy to promote."""
-        if self._instance is not None and not self._guest.machine.promotes_vm:
+        """Pause the VM if it is the copy to promote. Otherwise make a rollback fail soon."""
+        if self._instance is None:
+            return
+        if not self._guest.machine.promotes_vm:
             self._instance.interrupt()
+        elif self.machine.phase is colo.VmPhase.COMPARING:
+            self._execute(colo.PauseVm())
 
     def close(self) -> None:
         """Join the rollback thread. Call this after ReplicaWorker.close(), which destroys the VM, or interrupt()."""

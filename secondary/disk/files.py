@@ -224,6 +224,12 @@ class DirectFile:
             raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(path))
 
 
+def has_log_space(file: int | Path, length: int = STEP) -> bool:
+    """Return whether a log in the file system of `file` may grow by `length` bytes. Raises OSError."""
+    space = os.statvfs(file)
+    return space.f_bavail * space.f_frsize - length >= RESERVE
+
+
 class _GrowingFile(DirectFile):
     """A log beside a journal. It grows as it is written, and never fills its file system."""
 
@@ -245,8 +251,7 @@ class _GrowingFile(DirectFile):
 
     def write(self, offset: int, data: BytesLike) -> None:
         """Write to the log. Raises OSError; ENOSPC if less than RESERVE would remain free."""
-        space = os.fstatvfs(self._fd)
-        if space.f_bavail * space.f_frsize - len(data) < RESERVE:
+        if not has_log_space(self._fd, len(data)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         super().write(offset, data)
         self.size = max(self.size, offset + len(data))

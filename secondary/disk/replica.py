@@ -11,6 +11,7 @@ the volumes as it arrives. The memory replica is invalidated first, and an undo 
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING
@@ -20,7 +21,7 @@ from checkpointd.block.superblock import DiskState, EpochId, journal_of, mark_of
 from checkpointd.block.write_set import WriteSet
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.files import OverlayFile, UndoFile, make_journal, open_exclusively
+from checkpointd.secondary.disk.files import OverlayFile, UndoFile, has_log_space, make_journal, open_exclusively
 from checkpointd.secondary.disk.journal_resize import resize_journal
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.stamps import ReplicaStamps
@@ -222,6 +223,14 @@ class GuestDisks:
             return None
         self.volume_problem = problem
         return problem
+
+    def check_directory(self) -> Problem | None:
+        """Check that a failover could write its files beside the journal. Blocks while that file system does."""
+        directory = self._journal.parent
+        if self._store is None or (directory.is_dir() and os.access(directory, os.W_OK)):
+            return None
+        text = f"{directory} is not a writable directory, so a failover could not record the state of the disks."
+        return Problem("record-unwritable", text, "Check its file system.")
 
     @property
     def stall(self) -> Stall | None:
@@ -559,12 +568,14 @@ class GuestDisks:
 
     def overlay(self) -> DiskOverlay | None:
         """Return an empty disk overlay for a secondary VM, which the caller closes. None: the guest has no disks.
-        Raises StateError if the volumes are not at a checkpoint.
+        Raises OSError, and StateError if the volumes are not at a checkpoint or the VM's writes could not be logged.
         """
         if not self._disks:
             return None
         if self._store is None or self._replica is None or self._merged:
             raise DiskError("The disks are not at a checkpoint, so the secondary VM cannot start. It is retried.")
+        if not has_log_space(self._journal.parent):
+            raise DiskError(f"{self._journal.parent} has no space for the overlay log. Free some space there.")
         return self._store.overlay()
 
     def merge(self, overlay: DiskOverlay) -> None:

@@ -832,6 +832,7 @@ class GuestDriver:
             self._replica_jobs.close,
             self._colo.close,
             self._disk_jobs.close,
+            self._worker.disks.sync,  # no tick does until the next driver runs
             self._monitor.close,
             self._receiver.reset,
             self._worker.budget.release_all,

@@ -75,6 +75,12 @@ class Quarantine:
     def reason(self) -> Problem:
         return problems.quarantined(self.cause, may_have_replica=self.may_have_replica)
 
+    @property
+    def ram_pages(self) -> int:
+        """The number of pages that the failed driver's replica takes."""
+        session = self._driver.session if self._driver and self._phase is not _Phase.CLOSED else None
+        return session[1].info.ram_pages if session else 0
+
     def status(self) -> ReplicaStatus:
         """Thread-safe."""
         reason = self.reason

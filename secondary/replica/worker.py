@@ -124,7 +124,7 @@ class ReplicaWorker:
     def check_can_restore(self, info: DomainInfo) -> Problem | None:
         """Check that this host could start the guest. May block on file systems."""
         problem = self._restorer.check_can_restore(info, self.nbytes if self.in_memory else 0)
-        return problem or self._check_manifest_space(info)
+        return problem or self.disks.check_directory() or self._check_manifest_space(info)
 
     def unverified(self, info: DomainInfo) -> list[str]:
         """List the requirements of a failover that cannot be tested in advance."""

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from checkpointd.cluster.local.local_host import _Daemons
 from checkpointd.cluster.reports import ReplicaReport, ReplicaState
 from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.secondary.guest.driver import GuestDriver
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.errors import OwnershipError
@@ -135,6 +137,31 @@ def test_second_error_during_cleanup_still_frees_the_volumes(guest: Guest, path:
     guest.protect(9, 3)
     guest.driver.worker._restorer.discard()
     guest.driver.worker._close_replica(remove=True)
+
+
+@pytest.mark.parametrize("text", ["\0\x1b\x7f", "\udc80" * 100_000], ids=["control characters", "long"])
+def test_error_with_any_text_releases_primary(guest: Guest, text: str) -> None:
+    guest.plant("tick", Mock(side_effect=ValueError(text)))
+    guest.engine.wait(m.Refused)
+
+
+def test_error_with_unprintable_event_trace_spares_the_daemon(guest: Guest) -> None:
+    guest.plant("trace.lines")
+    guest.plant("tick")
+    guest.engine.wait(m.Refused)
+
+
+def test_error_in_start_check_raises_the_alarm(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(OverwriteCheck, "probe_for_boot", bug)
+    guest.engine.control.send(m.StartRequest(INFO.uuid, (), "", False, 0, {}))
+    until(lambda: guest.secondary.domain()["internal_error"], "the alarm")
+
+
+def test_kept_replica_counts_against_the_memory_of_the_host(guest: Guest) -> None:
+    guest.plant("_fencer.probe")
+    guest.engine.close()
+    guest.secondary.wait_state(SecondaryState.QUARANTINED)
+    assert guest.service._other_replica_pages(None, OTHER) == GUEST.ram_pages + BYSTANDER.ram_pages
 
 
 def test_error_with_hung_job_releases_primary_at_once(guest: Guest) -> None:

@@ -365,6 +365,45 @@ def test_vouched_write_reaches_storage_without_checkpoint_or_failover(pair: Pair
     assert pair.disk == b""
 
 
+@pytest.mark.parametrize("then", ["quarantine", "invalidation", "exit"])
+def test_vouched_write_reaches_storage_when_periodic_syncs_end(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    driver = pair.secondary.service._drivers[INFO.uuid]
+    monkeypatch.setattr(driver._flusher, "tick", lambda _: None)
+    pair.vouch()
+    if then == "quarantine":
+        recover_quickly(monkeypatch, 10**15)
+        fail_at_instruction(monkeypatch, ev.ProbePeer, executed=False)
+        pair.fail_over(SecondaryState.QUARANTINED)
+    elif then == "invalidation":
+        pair.engine.control.send(m.Invalidate("stopped"))
+    else:
+        pair.secondary.close()
+    (log,) = pair.lab.directory.rglob("*.overlay")
+    until(lambda: b"confirmed" in log.read_bytes(), "the record")
+
+
+def test_quarantine_pauses_vm_that_has_vouched(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It gets no input while it waits for the operator, so its connections would time out."""
+    pair.vouch()
+    recover_quickly(monkeypatch, 10**15)
+    fail_at_instruction(monkeypatch, ev.ProbePeer, executed=False)
+    pair.fail_over(SecondaryState.QUARANTINED)
+    until(lambda: "pause" in pair.vm.calls, "the pause")
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_unwritable_journal_directory_is_reported_before_the_failover(pair: Pair, replaced: bool) -> None:
+    worker = pair.secondary.service._drivers[INFO.uuid].worker
+    directory = next(pair.lab.directory.rglob("*.journal")).parent
+    assert worker.check_can_restore(GUEST) is None
+    directory.rename(pair.lab.directory / "moved")
+    if replaced:
+        directory.touch(0o700)
+    assert str(directory) in str(worker.check_can_restore(GUEST))
+
+
 def test_full_state_directory_ends_vouching_and_keeps_copy_to_promote(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ import pytest
 from checkpointd.block.tracking.baseline import REGION_BYTES, difference
 from checkpointd.block.tracking.change_log import ChangeLog
 from checkpointd.native import DigestKey
-from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError
+from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError, files
 from checkpointd.secondary.disk.records import UnchangedRegion
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -282,3 +282,24 @@ def test_rewrites_of_one_sector_fill_overlay_log_until_next_commit(host: Host) -
     host.disks.commit(3)
     host.disks.retain(host.overlay)
     assert [*full[-2:], host.disks.overlay_log_full] == [False, True, False]
+
+
+@pytest.mark.parametrize("call", ["write", "sync"])
+def test_overlay_log_catches_up_after_transient_error(host: Host, call: str) -> None:
+    """As the journal does. Without a primary, no checkpoint follows."""
+    host.disks.retain(host.overlay)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(files.OverlayFile, call, Mock(side_effect=OSError(errno.EIO, "I/O error")))
+        host.disks.sync()
+    assert host.disks.overlay_log_error
+    host.overlay.write("xvda", 512, 512, OF_VM)
+    host.disks.sync()
+    host.restart()
+    with recover(host.directory, UUID, {"xvda": host.volume}):
+        assert host.sectors() == (ACKED, OF_VM, OF_VM)
+
+
+def test_secondary_vm_does_not_start_without_space_for_its_log(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "RESERVE", 1 << 62)
+    with pytest.raises(DiskError, match="overlay log"):
+        host.disks.overlay()
