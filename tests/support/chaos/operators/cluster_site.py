@@ -94,14 +94,14 @@ class ClusterSite(Site):
     def _follow_advice(self, status: str) -> None:
         processes = self.running()
         keep = processes[0].host if processes else self._by_keys()[0]
+        if "`checkpointd disk accept" in status and not processes:
+            status = self.accept(next(host for host in self.machines if f" on {host.name}: " in status))
         if len(processes) > 1:
             self._destroy_one(processes)
         elif "runbook volume-path-changed" in status:
             self.ask_agents(keep, "switchover")
         elif "cluster recover`" in status:
             self.call(keep, "cluster", "recover")
-        elif "`checkpointd disk accept" in status and not processes:
-            self.accept(next(host for host in self.machines if f" on {host.name}: " in status))
         elif "--force`" in status or "`checkpointd runbook" in status:
             refusal = self.force(keep, "failover")
             if "`checkpointd discard" in refusal:

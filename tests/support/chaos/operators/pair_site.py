@@ -122,8 +122,10 @@ class PairSite(Site):
                 return "the guest has just booted"
             refusals.append(guest.text())
         self._require_ambiguity(" ".join(refusals))
-        if "`checkpointd disk accept" in refusals[-1] and self.accept(best):
-            return "the volume has just been accepted"
+        if "`checkpointd disk accept" in refusals[-1]:
+            if not (refusal := self.accept(best)):
+                return "the volume has just been accepted"
+            refusals.append(refusal)
         if advice := OVERRIDE.search(refusals[-1]):
             refusal = self.force(best, advice[1])
             if "`checkpointd discard" not in refusal and (advice := OVERRIDE.search(refusal)):

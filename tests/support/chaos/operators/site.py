@@ -374,13 +374,13 @@ class Site(Deployment, ABC):
         self.counts["resyncs rolled back by `failover --force`"] += bool(before - self.keys(host))
         return ""
 
-    def accept(self, host: Machine) -> bool:
-        """Run `disk accept`, and return whether it has succeeded. It excuses no loss."""
-        code, _ = self.call(host, "disk", "accept", self.guest.uuid, "--yes", "--namespace", self.namespace(host))
+    def accept(self, host: Machine) -> str:
+        """Run `disk accept`, and return its refusal; "": there was none. It excuses no loss."""
+        code, text = self.call(host, "disk", "accept", self.guest.uuid, "--yes", "--namespace", self.namespace(host))
         if code <= 0 or not host.on:
             self.ambiguity = "disk accept"
         self.counts["`disk accept` accepted"] += code == 0
-        return code == 0
+        return text if code else ""
 
     def discard(self, host: Machine) -> str:
         """Run `discard`, and return its refusal; "": there was none. Its warning covers the volumes that it names."""
