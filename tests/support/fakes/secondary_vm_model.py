@@ -132,6 +132,7 @@ class VmModel:
                 assert self.exposed
             case ev.StoreClaim():
                 assert not self.exposed or self.loss_accepted, "claimed with a checkpoint older than released output"
+                assert not (self.exposed and step.complete), "the copy with the released output becomes an ancestor"
             case ev.StartGuest(epoch, True):
                 assert self.exposed
                 assert epoch == self.acked, "promoted an obsolete VM"

@@ -22,6 +22,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from tests.support.processes import TIMEOUT
 
@@ -141,7 +142,7 @@ def test_find_by_domid_or_never_protected_handles_no_shutdown(find: Callable[...
     assert not hypervisor.settled
 
 
-def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> Any:
+def attached(tmp_path: Path, *unsafe: Problem, before: Ownership | None = None) -> Any:
     """Attach an engine that stops before its HELLO, and return its domain. `before`: the existing record."""
     hypervisor, nothing = Mock(), Mock()
     hypervisor.attach.return_value.unsafe = list(unsafe)
@@ -152,8 +153,13 @@ def attached(tmp_path: Path, *unsafe: str, before: Ownership | None = None) -> A
         records.update(UUID, lambda _: before)
     options = PrimaryOptions(domid=4, state_dir=tmp_path)
     others = (records, records.load(UUID), nothing, nothing, nothing, nothing)
+
+    def run_engine(*arguments: Any) -> None:
+        arguments[-1](Mock(state="stopping"))
+        raise StateError("here the test ends")
+
     with (
-        patch.object(main, "_run_engine", side_effect=StateError("here the test ends")),
+        patch.object(main, "_run_engine", run_engine),
         patch("checkpointd.primary.service.PrimaryService"),
         pytest.raises(StateError, match="here the test ends"),
     ):
@@ -205,8 +211,14 @@ def test_protect_rebooted_guest_blocks_output_while_replica_may_exist(
     assert attached(tmp_path, before=before).output.plug.called == blocked
 
 
+@pytest.mark.parametrize("code", ["output-bypass", "disk-not-replicated"])
+def test_protect_records_output_that_has_bypassed_the_buffer(tmp_path: Path, code: str) -> None:
+    attached(tmp_path, Problem(code, "A risk."))
+    assert OwnershipStore(tmp_path).load(UUID).unbuffered == (code == "output-bypass")
+
+
 def test_protect_logs_unsafe_risks_first(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    attached(tmp_path, "xvda: a writable disk is not replicated")
+    attached(tmp_path, Problem("risk", "xvda: a writable disk is not replicated"))
     assert [(record.levelname, record.message) for record in caplog.records] == [
         ("WARNING", "Running with an --unsafe option: xvda: a writable disk is not replicated")
     ]

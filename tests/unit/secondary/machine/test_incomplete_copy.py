@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId, StoredRecord
+from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.secondary.guest.claims import store_claim
+from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, feed, hello, in_standby
@@ -15,6 +22,7 @@ from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, fe
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+STANDBY = Ownership(UUID, 1, Side.PEER, Side.LOCAL, generations=("old",))
 VOUCH = ev.OutputMatched(1, 1, 2, 1)
 RELEASED = ev.EngineLostReceived(1, True, "killed", 0)
 RESTARTED = hello(2, first_epoch=5)
@@ -32,22 +40,27 @@ HISTORIES: dict[str, tuple[Sequence[ev.SecondaryEvent], bool]] = {
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_failover_is_complete_only_with_all_confirmed_writes(history: str) -> None:
+def test_failover_is_complete_only_with_all_confirmed_writes(history: str, tmp_path: Path) -> None:
     secondary, (events, complete) = in_standby(), HISTORIES[history]
     feed(secondary, *events)
     feed(secondary, ev.Tick(RESTART // 2, secondary.peer.unreachable_ns or RESTART // 4))
     feed(secondary, ev.ProbeDone(secondary.failover.attempt, DEAD, 0))
     (step,) = feed(secondary, ev.FenceDone(secondary.failover.attempt, FENCED, 0))
     assert isinstance(step, ev.StoreTerm)
-    assert step.complete == complete
+    records = OwnershipStore(tmp_path)
+    records.update(UUID, lambda _: STANDBY)
+    Fencer(UUID, FailoverLog(records), Mock(), 1, lambda: 0).store_term(step)
+    assert ("old" in records.load(UUID).generations) == complete
 
 
 @pytest.mark.parametrize("cause", [Cause.FAILOVER, Cause.FORCED])
 @pytest.mark.parametrize("complete", [True, False])
-def test_claim_inherits_generations_only_if_complete(complete: bool, cause: Cause) -> None:
+def test_claim_inherits_generations_only_if_complete(complete: bool, cause: Cause, tmp_path: Path) -> None:
     alpha, beta = HostId("alpha"), HostId("beta")
     stored = StoredRecord(beta, ClusterRecord(1, alpha, beta, Cause.STANDBY))
-    standby = Ownership(UUID, 1, Side.PEER, Side.LOCAL, generations=("old",), cluster=stored)
-    owner = standby.claimed(1, 7, complete=complete).adopted(beta, ClusterRecord(2, beta, None, cause), None)
+    records = OwnershipStore(tmp_path)
+    records.update(UUID, lambda _: replace(STANDBY, cluster=stored))
+    store_claim(records, UUID, ev.StoreClaim(1, 7, 8, complete=complete), lambda: None)
+    owner = records.load(UUID).adopted(beta, ClusterRecord(2, beta, None, cause), None)
     assert ("old" in owner.generations) == complete
     assert owner.relinquished().generations == ("old",)
