@@ -42,7 +42,7 @@ class Reason(Enum):
     WRITES_MISSING = Verdict.DIVERGED, "has writes that are missing from the primary's volume, as after a restore"
     NO_RECORD = Verdict.UNKNOWN, "is of unknown origin: no current ownership record describes it"
     UNRELATED = Verdict.UNKNOWN, "has no history in common with the primary's (a clone, a restore, or a forced start)"
-    UNBUFFERED = Verdict.UNKNOWN, "may have confirmed writes that the primary's lacks: its output was not buffered"
+    UNBUFFERED = Verdict.UNKNOWN, "may have confirmed writes that were not replicated: its output was not buffered"
     NOT_COMPARED = Verdict.UNKNOWN, "has not been compared with the primary's volume yet"
     MODIFIED = Verdict.DIVERGED, "or its journal was replaced or modified outside checkpointd"
     UNVERIFIED = Verdict.UNKNOWN, "cannot be verified: its volume, journal or change log is missing or damaged"
