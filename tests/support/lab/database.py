@@ -117,6 +117,7 @@ def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
         if host.record:
             host.monitor(f"device_del {name}")
             host.ssh(f"while [ -b {DRIVE} ]; do sleep 0.2; done", timeout=UNPLUGGED)
+            host.monitor(f"drive_del {name}")  # otherwise the next test would get this file
 
 
 def boot(rig: Rig, host: Machine) -> RunningGuest:

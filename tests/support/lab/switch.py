@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from tests.support.lab.paths import Place
 
 CLIENT = f"{GUEST_NET}.3"
+REMOTE_NET = "10.77.1"  # behind the router, which is .1; the client is .2
 CARD = "client"
 LONGEST = 65536  # bytes; more than any frame
 CLONE_NEWNET = 0x40000000  # linux/sched.h
@@ -120,6 +121,18 @@ class Wire:
             with suppress(OSError):  # the host is off
                 self._ports[name].sendto(data, str(self._hosts[name]))
 
+    def add_router(self) -> None:
+        """Make CLIENT a router, and start all further clients in a new namespace on REMOTE_NET."""
+        remote = self._open.enter_context(ThreadPoolExecutor(1, "remote-client"))
+        remote.submit(_unshare).result()
+        thread = remote.submit(threading.get_native_id).result()
+        self.run("ip", "link", "add", "remote", "type", "veth", "peer", "name", "uplink", "netns", str(thread))
+        self._inside.submit(_configure, "remote", f"{REMOTE_NET}.1").result()
+        self.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
+        self._inside = remote
+        remote.submit(_configure, "uplink", f"{REMOTE_NET}.2").result()
+        self.run("ip", "route", "add", "default", "via", f"{REMOTE_NET}.1")
+
     def connect(self, address: str, port: int, limit: float) -> socket.socket:
         """Open a TCP connection from the client. `limit`: the timeout in s, also for each read."""
         return self._inside.submit(socket.create_connection, (address, port), limit).result()
@@ -175,13 +188,22 @@ class Wire:
         self.close()
 
 
-def _enter() -> int:
-    """Move this thread into a new network namespace with a tap device, and return the tap's descriptor."""
+def _unshare() -> None:
+    """Move this thread into a new network namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNET):
         raise LabError(f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}. Run as root.")
+
+
+def _configure(card: str, address: str) -> None:
+    run("ip", "address", "add", f"{address}/24", "dev", card)
+    run("ip", "link", "set", card, "up")
+
+
+def _enter() -> int:
+    """Move this thread into a new network namespace with a tap device, and return the tap's descriptor."""
+    _unshare()
     tap = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", CARD.encode(), IFF_TAP | IFF_NO_PI))
-    run("ip", "address", "add", f"{CLIENT}/24", "dev", CARD)
-    run("ip", "link", "set", CARD, "up")
+    _configure(CARD, CLIENT)
     return tap
