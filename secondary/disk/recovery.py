@@ -42,6 +42,11 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
     they were replaced or modified.
     """
     path = journal_of(state_dir, uuid)
+    if not path.exists() or not path.stat().st_size:
+        raise DiskError(
+            f"The journal {path} is missing or empty, so the volumes may be stale or inconsistent. Start the guest on "
+            "its other host."
+        )
     with ExitStack() as files:
         journal = files.enter_context(closing(open_exclusively(path, "the journal of the guest's disks")))
         volumes = {

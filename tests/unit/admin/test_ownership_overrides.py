@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin import ownership_overrides
-from checkpointd.block.superblock import EpochId
+from checkpointd.block.superblock import EpochId, journal_of
 from checkpointd.block.write_set import WriteSet
 from checkpointd.ha import start_gate
 from checkpointd.ha.arbiter import RefusalCode
@@ -234,6 +234,24 @@ def test_promote_disks_other_volume_names_commands_that_boot_from_it(
         ownership_overrides.promote_disks(host.guest, host.state_dir)
     ownership_overrides.discard(host.guest)
     assert "that the disks here are current or consistent" in standalone(host).unverified[-1]
+    host.boot()
+
+
+@pytest.mark.parametrize("fault", ["missing", "empty", "overwritten"])
+def test_promote_disks_unusable_journal_names_commands_that_boot_without_it(
+    host: OwnedHost, hypervisor: Mock, fault: str
+) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        journal = journal_of(host.state_dir, WEB)
+    if fault == "missing":
+        journal.unlink()
+    else:
+        journal.write_bytes(b"" if fault == "empty" else b"x" * journal.stat().st_size)
+    with pytest.raises(StateError, match="discard web`, then `checkpointd standalone web --force`"):
+        ownership_overrides.promote_disks(host.guest, host.state_dir)
+    ownership_overrides.discard(host.guest)
+    standalone(host)
     host.boot()
 
 
