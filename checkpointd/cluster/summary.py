@@ -94,6 +94,11 @@ class GuestSummary:
     primary: PrimaryStatus | None = None  # the guest on its owner
     replica: ReplicaStatus | None = None  # the guest on its standby
 
+    @property
+    def can_move(self) -> bool:
+        """Whether a switchover may begin. A changed volume path leaves the replica current, and is resolved by one."""
+        return self.state is GuestState.PROTECTED or bool(self.detail and self.detail.code == "volume-path-changed")
+
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)

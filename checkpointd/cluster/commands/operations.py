@@ -330,7 +330,7 @@ class Operations:
             time.sleep(POLL * self._client.factor)
             survey = self._begin()
         before, spec, record = survey.guest(uuid), survey.state.guests[uuid].spec, survey.state.guests[uuid].record
-        if before.state is not GuestState.PROTECTED or record.standby is None:
+        if not before.can_move or record.standby is None:
             raise ProtectionLostError(
                 f"{spec.name} is {before.state}, and only a protected guest can move. {UNCHANGED} {before.detail}"
             )
@@ -357,7 +357,7 @@ class Operations:
         """
         guest = survey.guest(uuid)
         is_late = guest.standby is not None and guest.state in (GuestState.SYNCING, GuestState.UNPROTECTED)
-        return is_late and not self._has_lasted("late checkpoint", True)
+        return is_late and not guest.can_move and not self._has_lasted("late checkpoint", True)
 
     def drain(self, name: str) -> None:
         """Move the guests and replicas of a host to the others, and wait until it has none."""

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from checkpointd.cli import main
-from checkpointd.cluster import store
+from checkpointd.cluster import store, summary
 from checkpointd.cluster.commands import client, operations
 from checkpointd.cluster.etcd import put
 from checkpointd.cluster.local.pair_state import pair_state
@@ -36,6 +36,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.demo.etcd import EtcdCluster
 from checkpointd.ha.cluster_record import Cause, StoredRecord
 from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.primary.machine.problems import volume_path_changed
 from checkpointd.util import codec, selector
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError
@@ -359,6 +360,18 @@ def test_switchover_moves_guest_and_waits_for_protection(protected: FakeCluster)
         0,
         "web now runs on gamma (resumed in 0.12 s).\nweb is protected by beta.\n",
     )
+
+
+def test_switchover_moves_a_guest_whose_volume_path_has_changed(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This is the runbook's remedy."""
+    problem = NO_SPACE
+    monkeypatch.setattr(summary._GuestView, "_replicating", lambda *_: (summary.GuestState.UNPROTECTED, problem))
+    protected.refuses("switchover web", 14, "only a protected guest can move")
+    problem = volume_path_changed({"xvda": "/dev/vg/web"})
+    code, output = protected.run("switchover web")
+    assert (code, "web now runs on beta" in output) == (0, True), output
 
 
 def test_switchover_waits_for_a_late_checkpoint_but_not_for_a_long_sync(protected: FakeCluster) -> None:
