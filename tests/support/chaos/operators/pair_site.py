@@ -29,7 +29,7 @@ class PairSite(Site):
     def secondary_arguments(self, machine: Machine) -> list[str]:
         return [
             *("secondary", "--listen", machine.link, "--namespace", NAMESPACE, "--no-metrics"),
-            *("--peer-timeout", PEER_TIMEOUT, "--engine-restart-timeout", "1s"),
+            *("--peer-timeout", PEER_TIMEOUT),
             *("--fence-command", str(self.switch.command)),
         ]
 
