@@ -62,7 +62,7 @@ class FailoverLog:
 
         def advanced(record: Ownership) -> Ownership:
             obsolete = record.cluster is not None and not (record.failover and record.failover.is_of(record))
-            if record.is_promotion_cancelled or obsolete:
+            if record.is_promotion_cancelled or obsolete or (record.failover and record.failover.booted):
                 if finishing:
                     raise OwnershipError(f"The failover of {record.display_name} was cancelled. It is not started.")
                 return record
@@ -115,6 +115,15 @@ def interrupted(failover: FailoverRecord) -> Problem:
         "is lost, make sure that it is powered off. Then, on this host, destroy any leftover paused domain of the "
         f"guest (Xen: `xl destroy`), run `checkpointd failover {shlex.quote(failover.name)} --force`, and start the "
         "guest.",
+    )
+
+
+def booted_meanwhile(name: str) -> Problem:
+    """Describe a failover whose replica has become older than the volumes."""
+    return Problem(
+        "failover-epoch-lost",
+        f"{name} was booted from its disks during the failover, so its replica is outdated and was dropped.",
+        "If the guest is not running, boot it on this host.",
     )
 
 

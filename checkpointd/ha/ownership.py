@@ -114,6 +114,7 @@ class FailoverRecord:
     generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for relinquished()
     handover: bool = False  # in a pair: the old guest is paused, and may get the term back while this one never_ran
     complete: bool = True  # of a claim: the copy here is known to have every write that the old guest has confirmed
+    booted: bool = False  # the start gate has admitted a boot since, so the replica is older than the volumes
 
     def is_of(self, record: Ownership) -> bool:
         """Return whether `record` holds the term of this failover. Then only this host may run the guest."""
@@ -174,6 +175,10 @@ class Ownership:
         """Whether a failover has made this host the owner, and the guest has not run here since."""
         failover = self.failover
         return failover is not None and failover.is_of(self) and failover.phase is not FailoverPhase.FINISHED
+
+    def has_booted_since(self, term: int) -> bool:
+        """Return whether the guest has booted here since the failover that began `term`, also after an override."""
+        return bool((self.failover and self.failover.booted) or (self.term > term and self.domain))
 
     @property
     def is_promotion_cancelled(self) -> bool:

@@ -112,7 +112,9 @@ def admit(
             return new
         # The peer has no replica. After a boot, an interrupted failover must not be resumed on these volumes.
         return replace(
-            new, secondary=None, failover=new.failover and replace(new.failover, phase=FailoverPhase.FINISHED)
+            new,
+            secondary=None,
+            failover=new.failover and replace(new.failover, phase=FailoverPhase.FINISHED, booted=True),
         )
 
     records.update(uuid, started)

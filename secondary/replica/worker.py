@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.failover_log import booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Side
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.native import DIGEST_SIZE, DigestKey
@@ -106,7 +107,7 @@ class ReplicaWorker:
         self._committed: GuestDescription | None = None  # of the replica's epoch
         self._replica: Replica | None = None  # created for the first part
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
-        self._vm_lost: Problem | None = None  # it has ended, and the term of its promotion is stored
+        self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
         self._intact = True  # no commit or audit of the replica has failed
         self.nbytes = 0  # size of the image at the last commit; readable from any thread
 
@@ -159,7 +160,7 @@ class ReplicaWorker:
         """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
         its description from its first commit.
         """
-        self._session, self._vm_lost = hello.session, None
+        self._session, self._memory_lost = hello.session, None
         self._described = GuestDescription(hello.info, hello.static_records)
         if self._committed not in (None, self._described):
             self._restorer.discard()  # now, because this is slow and must not delay the first commit
@@ -370,6 +371,11 @@ class ReplicaWorker:
             if self._replica is None or self._committed is None:
                 return StartFailed("the replica is gone", self._clock())
             info = self._committed.info.in_term(term)
+            if self._failover_log.records.load(self._uuid).has_booted_since(term):
+                self._close_vm()
+                self._close_replica(remove=True)
+                self._memory_lost = booted_meanwhile(info.name)
+                return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
             if secondary_vm:
                 started = self._promote_vm(info, paused=paused)
             else:
@@ -429,8 +435,8 @@ class ReplicaWorker:
             cause = f"{sentence(cause)} Booting the guest has failed: {error}"
         except Exception:  # noqa: BLE001 - logged
             log_bug(self._uuid)
-        self._vm_lost = vm_lost_in_promotion(cause)
-        return StartFailed(str(self._vm_lost), self._clock(), memory_lost=self._vm_lost)
+        self._memory_lost = vm_lost_in_promotion(cause)
+        return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
 
     def resume(self, *, paused: bool) -> GuestStarted | StartFailed:
         """Complete an interrupted failover, if the last acked epoch is certain to be intact."""
@@ -442,8 +448,8 @@ class ReplicaWorker:
             try:
                 domid = self._restorer.resume(record)
             except NoCompleteCheckpointError as error:
-                if self._vm_lost:
-                    return StartFailed(str(self._vm_lost), self._clock(), memory_lost=self._vm_lost)
+                if self._memory_lost:
+                    return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
                 if record.phase is FailoverPhase.FINISHED or not self._load_image(record):
                     raise
                 log.error(

@@ -6,7 +6,9 @@ The guest is first replicated from alpha to beta. Every step is a real process, 
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import signal
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,7 +19,7 @@ from checkpointd.demo.rig import PATIENCE, Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from tests.support.oracles.resources import get, url_of
-from tests.support.processes import until
+from tests.support.processes import until, wait_stopped
 from tests.support.rigs.embedded_hosts import (
     NAME,
     UUID,
@@ -74,6 +76,28 @@ def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_w
         alpha.do("discard", NAME)
     beta.protect(alpha)
     until(lambda: alpha.has(NEWER), "the resync")
+
+
+@pytest.mark.parametrize("attempt", ["stop", "stop+fail"])
+def test_replica_is_not_started_after_a_boot_during_its_promotion(hosts: Hosts, attempt: str) -> None:
+    """Its memory is older than the volumes. This applies to the attempt in progress, and to a retry."""
+    alpha, beta = hosts
+    options = ("--namespace", beta.namespace, "--peer-timeout", FAILOVER, "--engine-restart-timeout", "0s")
+    secondary = beta.secondary(*options, faults=f"secondary.before-start={attempt}").ready()
+    guest = alpha.boot()
+    primary = alpha.protect(beta)
+    primary.kill()
+    guest.kill()
+    assert wait_stopped(secondary.pid)
+    guest = beta.boot()
+    beta.write(NEWER)
+    beta.shut_down(guest)
+    secondary.process.send_signal(signal.SIGCONT)
+    until(lambda: re.search("Failed over at|was booted from its disks", secondary.log.read_text()), "the result")
+    assert "Failed over at" not in secondary.log.read_text()
+    beta.boot()
+    secondary.state("active")
+    assert beta.has(NEWER)
 
 
 def diverge(alpha: Host, beta: Host) -> Daemon:
