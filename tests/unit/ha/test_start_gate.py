@@ -102,7 +102,7 @@ def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: 
     failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.FEEDING, "boot")
     host.change(lambda old: replace(old.failed_over(2), failover=failover))
     host.boot()
-    assert host.record.failover == replace(failover, phase=FailoverPhase.FINISHED)
+    assert host.record.failover == replace(failover, phase=FailoverPhase.FINISHED, booted=True)
 
 
 @pytest.mark.usefixtures("peer")

@@ -300,7 +300,7 @@ class FailoverResumer:
 
 def _is_complete(record: FailoverRecord, found: DomainEntry) -> bool:
     """Return whether a paused domain is known to hold the last acknowledged epoch. See FailoverResumer."""
-    if found.domid != record.domid:
+    if found.domid != record.domid or record.booted:
         return False
     finished = record.phase is FailoverPhase.SEALED and not found.name.endswith(INCOMING)
     return finished or record.phase is FailoverPhase.FINISHED

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.native import DigestKey
@@ -65,9 +66,9 @@ class Bench:
             discard=lambda: None,
             purge=lambda _: None,
         )
-        nothing: Any = None
+        failover_log: Any = SimpleNamespace(records=SimpleNamespace(load=Ownership))
         self.worker = ReplicaWorker(
-            self.budget, restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
+            self.budget, restorer, failover_log, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
         )
         self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
         self.worker.start_session(self.hello, "192.0.2.1")

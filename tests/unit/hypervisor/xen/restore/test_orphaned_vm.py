@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -73,6 +74,12 @@ def test_vm_that_is_not_sealed_is_never_taken_for_the_guest(
     with pytest.raises(NoCompleteCheckpointError):
         restorer.resume(begin(host.failover_log, FailoverPhase.FEEDING, None))
     assert xen.get(UUID) is None
+
+
+def test_paused_domain_is_not_resumed_after_a_boot(xen: FakeDomains, host: VmHost, restorer: XlRestorer) -> None:
+    xen.put(UUID, name="guest", pauses=1)
+    with pytest.raises(NoCompleteCheckpointError):
+        restorer.resume(replace(begin(host.failover_log, FailoverPhase.FINISHED, DOMID), booted=True))
 
 
 def test_promoted_guest_is_kept_beside_leftover_overlay_devices(
