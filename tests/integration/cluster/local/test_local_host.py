@@ -362,7 +362,7 @@ def test_describe_guest_finds_and_checks_it(site: Site) -> None:
 
 @pytest.mark.parametrize("desired", list(Desired))
 def test_observe_without_record_or_domain_reports_a_managed_guest_on_its_owner(site: Site, desired: Desired) -> None:
-    """Otherwise `status` lacks the reason why the owner does not boot the guest."""
+    """Otherwise `status` does not show why the owner does not boot the guest."""
     guest = Guest(replace(site.spec, desired=desired), ClusterRecord(5, site.b.id, None, Cause.BOOT))
     state = ClusterState(guests={UUID: guest})
     assert (UUID in site.b.local.observe(state).guests) == (desired is not Desired.UNMANAGED)

@@ -238,7 +238,7 @@ class Site(Deployment, ABC):
         its memory needs no inspection.
         """
         self._collect()
-        for path, known in self._moved.items():  # a guest goes on writing to the volume that it has opened
+        for path, known in self._moved.items():  # a guest still writes to the volume that it has opened
             self._moved[path] = known | keys_in(path)
             self.ledger.moved_aside(self._moved[path] - known)
         volumes = {host.name: self.keys(host) for host in self.machines}
