@@ -58,8 +58,6 @@ struct ck_write_log_state {
     uint64_t busy;                  /* odd while a write is being recorded */
     uint64_t lost;                  /* 1: the ring has overflowed, and logging has stopped */
     uint64_t copy_left;             /* bytes of the requested resync copy that are still to be logged */
-    uint64_t copy_from;             /* unless `copy_left` is 0: the first region of that copy, counted across all disks,
-                                     * that may not be logged completely. Stored before `copy_left` */
     /* Changed by the primary. */
     uint64_t copy_stop;             /* the copy pauses while `copy_left` is at most this; 0: never */
 };

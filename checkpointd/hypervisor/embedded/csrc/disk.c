@@ -148,8 +148,6 @@ static void find_region(struct disk *disk)
             continue;
         bool begun = disk->copied > at && disk->copied < end;
 
-        if (left == 0)
-            STORE(ck_write_log_state(disk->wlog)->copy_from, at / CK_REGION_BYTES);
         if (begun || left == 0)
             next = begun ? disk->copied : at;
         left += end - (begun ? disk->copied : at);
