@@ -9,16 +9,15 @@ from pathlib import Path
 import pytest
 
 from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterRig
-from checkpointd.demo.rig import PATIENCE, Rig
+from checkpointd.demo.rig import PATIENCE
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import SplitBrainError
 from tests.support.processes import until
-from tests.support.rigs.embedded_hosts import NAME, Host
+from tests.support.rigs.embedded_hosts import NAME, Hosts, two_hosts
 
 FAST_SCRUB = "from checkpointd.primary.disk import scrub\nscrub.INTERVAL, scrub.RECHECK_DELAY = 0.05, 1.0"
 VALUE = "acknowledged"
-Hosts = tuple[Host, Host]
 
 pytestmark = pytest.mark.slow
 
@@ -32,12 +31,7 @@ def overwrite(path: Path, offset: int, data: bytes) -> None:
 @pytest.fixture
 def restored(short_tmp_path: Path) -> Iterator[Hosts]:
     """Two hosts, after the scrub has found that a backup was written over the volume of the running guest."""
-    keys, address = short_tmp_path / "keys", f"127.0.0.1:{Rig.udp_port()}"
-    keys.mkdir(mode=0o700)
-    with (
-        Host(short_tmp_path / "a", "primary", keys, address) as alpha,
-        Host(short_tmp_path / "b", "secondary", keys, address) as beta,
-    ):
+    with two_hosts(short_tmp_path) as (alpha, beta):
         beta.start_secondary()
         alpha.boot()
         alpha.write("old")
