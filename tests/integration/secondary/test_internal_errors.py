@@ -140,7 +140,8 @@ def test_second_error_during_cleanup_still_frees_the_volumes(guest: Guest, path:
 
 
 @pytest.mark.parametrize("text", ["\0\x1b\x7f", "\udc80" * 100_000], ids=["control characters", "long"])
-def test_error_with_any_text_releases_primary(guest: Guest, text: str) -> None:
+def test_error_with_any_text_releases_primary(caplog: pytest.LogCaptureFixture, guest: Guest, text: str) -> None:
+    caplog.set_level("CRITICAL", "checkpointd")  # pytest-xdist cannot send a captured log that has surrogates
     guest.plant("tick", Mock(side_effect=ValueError(text)))
     guest.engine.wait(m.Refused)
 

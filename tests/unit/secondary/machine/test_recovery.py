@@ -80,7 +80,7 @@ def test_successor_of_undecided_failover_neither_acks_nor_fences_nor_claims(reco
         ([], False, True),
         ([ev.OutputMatched(1, 1, 2, 1)], True, True),
         ([ev.OutputMatched(1, 1, 2, 1), ev.SecondaryVmEnded("it has crashed", has_disks=True)], True, True),
-        ([ev.EngineLostReceived(1, True, "", 0)], False, False),
+        ([ev.EngineLostReceived(1, True, "", 0)], False, True),  # the supervisor keeps the output blocked
     ],
 )
 def test_successor_after_fence_keeps_what_clients_may_have_seen(
