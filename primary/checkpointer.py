@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import time
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import EndReason
@@ -13,6 +12,7 @@ from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.util import failpoints
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import (
     CheckpointdError,
     DirtyLogLostError,
@@ -50,6 +50,7 @@ class Checkpointer:
         stats: PrimaryStats,
         metrics: PrimaryMetrics,
         reserve: Callable[[int], None],
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`disks`: None if no disks are replicated. `reserve` stores an epoch number durably, so that no later engine
         reuses it.
@@ -59,6 +60,7 @@ class Checkpointer:
         self._disks = disks
         self._stats = stats
         self._metrics = metrics
+        self._clock = clock
         self._reserve = reserve
         self._dirty_log_enabled = False
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
@@ -245,7 +247,7 @@ class Checkpointer:
         """
         if self._disks is None:
             return None
-        found, info = self._disks.scrub(time.monotonic()), self._domain.info
+        found, info = self._disks.scrub(self._clock() / 1e9), self._domain.info
         self._stats.scrubbed(self._disks.scrubbed)
         if not (regions := found.diverged or found.unreadable):
             return None

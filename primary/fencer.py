@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
@@ -11,6 +10,7 @@ from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.primary.machine import events as e
+from checkpointd.util.clock import MONOTONIC, Clock
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,6 +41,7 @@ class SecondaryFencer:
         peer: SecondaryPeer,
         control: ControlLink,
         report: Callable[[e.PrimaryEvent], None],
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`term`: the guest's term on this host. `report` is called with the result, on the background thread."""
         self.problem: Problem | None = None  # why the fence would fail; any thread may read it
@@ -50,11 +51,12 @@ class SecondaryFencer:
         self._term = term
         self._peer = peer
         self._control = control
+        self._clock = clock
         self._report = report
         self._call = BackgroundCall("peer-fence")
         self._check_call = BackgroundCall("fence-check")
         self._check_due_ns = 0
-        self._connected_ns = time.monotonic_ns()  # the last tick without a connection
+        self._connected_ns = self._clock()  # the last tick without a connection
 
     def check_if_due(self, now_ns: int) -> None:
         """Start a check of the fence once a minute while the secondary is connected. Call this at each tick."""
@@ -71,7 +73,7 @@ class SecondaryFencer:
         lost_ns = self._control.lost_ns
         if not self._enabled or self._peer.hello_ack is None or self._call.running:
             return False
-        return lost_ns is not None and time.monotonic_ns() - lost_ns >= RECONNECT_NS
+        return lost_ns is not None and self._clock() - lost_ns >= RECONNECT_NS
 
     def start(self) -> None:
         """Start the fence. Its result is reported as PeerFenced or FenceFailed."""
@@ -88,7 +90,7 @@ class SecondaryFencer:
         def responded() -> bool:
             return control.last_received_ns != last_contact_ns
 
-        fence = self._create_fence(last_contact_ns or time.monotonic_ns(), responded)
+        fence = self._create_fence(last_contact_ns or self._clock(), responded)
         if responded():
             return e.FenceFailed()
         if fence is None:

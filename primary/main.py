@@ -25,6 +25,7 @@ from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.primary import managed
 from checkpointd.primary.machine.exit_status import NextAction
 from checkpointd.util import failpoints
+from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import (
     DomainBusyError,
@@ -330,6 +331,7 @@ def _protect(
         epochs = EpochAllocator(records, info.uuid)
         metrics = PrimaryMetrics(info.name, info.uuid, list(PrimaryState))
         metrics.follow_logs(lambda: writer.lost)
+        clock = Clock()
         service = PrimaryService(
             options,
             domain,
@@ -353,6 +355,7 @@ def _protect(
                 deliver=deliver,
                 on_error=lambda error: metrics.alarm(),  # the link logs the error and continues
                 on_fatal=fatal,
+                clock=clock,
                 on_rtt=metrics.heartbeat_rtt,
             ),
             bulk=lambda control: BulkLink(
@@ -361,6 +364,7 @@ def _protect(
             mirror=partial(MirrorLink.connect, context, endpoint, keys),
             watch=ProcessFence,
             metrics=metrics,
+            clock=clock,
             introduce=lambda session: domain.supervisor.set_peer(PeerEndpoint(session, record.term, endpoint, keys)),
         )
 

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.base import Domain, HostIdentity
     from checkpointd.primary.colo.history import ColoEvent
     from checkpointd.primary.machine.exit_status import ExitStatus
+    from checkpointd.util.clock import Clock
     from checkpointd.util.problem import Problem
     from checkpointd.wire.bulk_client import BulkLink
     from checkpointd.wire.control_client import ControlLink
@@ -110,6 +111,7 @@ class PrimaryService:
         mirror: Callable[[ControlLink, int, int], MirrorLink],
         watch: Callable[[HostIdentity], Fence],
         metrics: PrimaryMetrics,
+        clock: Clock,
         introduce: Callable[[int], object] = lambda session: None,
     ) -> None:
         """`term`, `replicated`, `unprotected`: see PrimaryMachine. `first_epoch`: above every epoch number used before.
@@ -117,8 +119,9 @@ class PrimaryService:
         `control` creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the
         bulk link, and `mirror` the mirror link of a session and term. `handed_over`: see Ownership. `store_handover`
         stores a new value of it durably, or raises StateError. `store_split_brain` does so for Ownership.diverged().
-        `read_content`: see ContentResponder.
+        `read_content`: see ContentResponder. The control link must use the same `clock`.
         """
+        self._clock = clock
         self._options = options
         self._domain = domain
         self._term = term
@@ -136,9 +139,9 @@ class PrimaryService:
         if disks:
             thread = DiskThread(self._events.put)
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
-            self._comparer = RegionComparer(disks, lambda request: self._control.send(request), thread)
+            self._comparer = RegionComparer(disks, lambda request: self._control.send(request), thread, clock)
             disk_capture = DiskCapture(
-                disks, options.checkpoint_buffers, self._comparer, thread.submit, options.resync_rate
+                disks, options.checkpoint_buffers, self._comparer, thread.submit, options.resync_rate, clock
             )
             content = ContentResponder(
                 read_content, disk_capture.narrow_change_logs, thread.submit, lambda reply: self._control.send(reply)
@@ -148,7 +151,7 @@ class PrimaryService:
         self._machine = PrimaryMachine(
             primary_policy(options, domain, arena_pages, managed=managed),
             first_epoch,
-            time.monotonic_ns(),
+            clock(),
             buffering=domain.output.stats().buffering,
             replicated=replicated,
             unprotected=unprotected,
@@ -157,7 +160,7 @@ class PrimaryService:
         )
         metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
-        self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.resync_rate)
+        self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.resync_rate, clock)
         self._peer = SecondaryPeer(
             domain,
             term,
@@ -183,10 +186,11 @@ class PrimaryService:
             audit_pages=options.audit_pages,
             suspend_timeout_ns=options.suspend_timeout,
             unlogged=domain.unlogged,
+            clock=clock,
         )
-        self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, reserve)
+        self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, reserve, clock)
         self._control = control(self._deliver, self._events.put)
-        self._fencer = SecondaryFencer(options, info, term, self._peer, self._control, self._events.put)
+        self._fencer = SecondaryFencer(options, info, term, self._peer, self._control, self._events.put, clock)
         self._sender = Sender(
             bulk(self._control),
             self._events.put,
@@ -209,6 +213,7 @@ class PrimaryService:
                 handle=self._handle,
                 count_dirty=self._memory.count_dirty,
                 record=self._record_colo_event,
+                clock=clock,
             )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
@@ -272,7 +277,7 @@ class PrimaryService:
                 "status`."
             )
         last_contact_ns = self._control.last_received_ns or 0
-        age_ns = time.monotonic_ns() - last_contact_ns
+        age_ns = self._clock() - last_contact_ns
         if self._control.connected or age_ns <= self._options.peer_timeout:
             raise FenceError(
                 f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was "
@@ -342,7 +347,7 @@ class PrimaryService:
             waiting_ns=self._stats.output_waiting(),
             interval_ns=machine.scheduler.interval.min_ns,
             delay_limited=self._options.max_output_delay > 0,
-            reachable=machine.peer_up and time.monotonic_ns() - (self._control.last_received_ns or 0) < timeout,
+            reachable=machine.peer_up and self._clock() - (self._control.last_received_ns or 0) < timeout,
             fences=self._options.on_peer_loss == "fence",
             secondary=self._options.secondary.host,
             guest=self._domain.info.name,
@@ -401,13 +406,14 @@ class PrimaryService:
         return options.suspend_timeout / 1e9 + extra
 
     def _run_once(self) -> None:
-        now = time.monotonic_ns()
-        wait = min(self._options.heartbeat, TICK_NS)
+        now = self._clock()
+        tick_at = now + min(self._options.heartbeat, TICK_NS)
         for deadline in (self._machine.deadline(), self._colo.deadline if self._colo else None):
             if deadline is not None:
-                wait = min(wait, max(0, deadline - now))
+                tick_at = min(tick_at, deadline)
+        wait = self._clock.seconds_until(tick_at)
         try:
-            event = self._events.get(timeout=wait / 1e9) if wait else self._events.get_nowait()
+            event = self._events.get(timeout=wait) if wait else self._events.get_nowait()
         except queue.Empty:
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
             self._fencer.check_if_due(now)
@@ -416,7 +422,7 @@ class PrimaryService:
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, e.Sent):
-            self._metrics.sent(time.monotonic_ns() - self._send_started_ns)
+            self._metrics.sent(self._clock() - self._send_started_ns)
         if isinstance(event, ReplicaDigests):
             self._checkpointer.set_replica_digests(event)
             event = e.DigestsReceived()
@@ -438,7 +444,7 @@ class PrimaryService:
         before, was_lost = self._machine.state, self._machine.peer_lost
         result: e.PrimaryEvent | None = event
         while result is not None:
-            instructions = self._machine.handle(result, time.monotonic_ns())
+            instructions = self._machine.handle(result, self._clock())
             self._trace.record(result, instructions, self._machine.state)
             result = None
             for step in instructions:
@@ -480,7 +486,7 @@ class PrimaryService:
                     self.on_progress(self._stats.copied, self._domain.info.ram_pages)
                 return staged
             case e.SendPart(arena):
-                self._send_started_ns = time.monotonic_ns()
+                self._send_started_ns = self._clock()
                 self._sender.send(self._peer.session, step, self._checkpointer.frames(arena))
             case e.AbortSend(epoch, part):
                 self._sender.abort_part(epoch, part)
@@ -620,7 +626,7 @@ class PrimaryService:
         self._control.progress(machine.epoch, _PHASES[machine.state], self._progress)
         if self._colo and self._exit_status is None:
             self._colo.update()
-        now = time.monotonic()
+        now = self._clock() / 1e9
         if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
             self._maintained_at = now
             if event := self._checkpointer.maintain():
@@ -667,10 +673,10 @@ class PrimaryService:
         """After the end of protection, wait until the secondary has flushed the last epochs, and record that."""
         if (disks := self._disk_capture) is None:
             return
-        deadline = time.monotonic() + FLUSH_TIMEOUT
+        deadline = self._clock() + round(FLUSH_TIMEOUT * 1e9)
         with suppress(queue.Empty):
-            while not disks.all_synced and self._control.connected and (left := deadline - time.monotonic()) > 0:
-                if isinstance(event := self._events.get(timeout=left), SessionMessage) and isinstance(
+            while not disks.all_synced and self._control.connected and (left := deadline - self._clock()):
+                if isinstance(event := self._events.get(timeout=left / 1e9), SessionMessage) and isinstance(
                     event.message, messages.HeartbeatAck
                 ):
                     self._peer.to_event(event)  # calls DiskCapture.synced()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.status import PrimaryDiskStatus
 from checkpointd.daemon.units import format_size
+from checkpointd.util.clock import MONOTONIC, Clock
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
@@ -110,12 +110,18 @@ class PrimaryStats:
     """The statistics of one engine. They stay readable while the engine shuts down and frees its memory."""
 
     def __init__(
-        self, metrics: PrimaryMetrics, ram_pages: int, disk_bytes: int = 0, copy_rate: int | None = None
+        self,
+        metrics: PrimaryMetrics,
+        ram_pages: int,
+        disk_bytes: int = 0,
+        copy_rate: int | None = None,
+        clock: Clock = MONOTONIC,
     ) -> None:
+        self._clock = clock
         self._metrics = metrics
         self._ram_pages = ram_pages
         self._disks = ResyncProgress(disk_bytes, copy_rate)
-        self._delay = OutputDelay(time.monotonic_ns())
+        self._delay = OutputDelay(self._clock())
         metrics.follow_waiting(self.output_waiting)
         self._pauses: deque[int] = deque(maxlen=PAUSES_KEPT)  # durations (ns)
         self.copied = 0  # pages of the full sync that were sent or skipped
@@ -131,16 +137,16 @@ class PrimaryStats:
 
     def output_waiting(self) -> int:
         """Return an upper bound on the age of the oldest buffered packet, in ns."""
-        return self._delay.waiting(time.monotonic_ns())
+        return self._delay.waiting(self._clock())
 
     def output_waited(self) -> int:
         """Return a lower bound on that age, in ns. Valid only right after output()."""
-        return self._delay.waited(time.monotonic_ns())
+        return self._delay.waited(self._clock())
 
     def add_to(self, status: PrimaryStatus) -> PrimaryStatus:
         """Return `status` with these statistics filled in."""
         acked_of, dropped_at, output = self._acked_of, self._dropped_at, self._output
-        now, pauses = time.monotonic_ns(), sorted(self._pauses)
+        now, pauses = self._clock(), sorted(self._pauses)
         return replace(
             status,
             committed_epoch=self.committed,
@@ -172,7 +178,7 @@ class PrimaryStats:
             self._pauses.append(outcome.pause_ns)
 
     def staged(self, epoch: int) -> None:
-        self._staged_at[epoch] = time.monotonic_ns()
+        self._staged_at[epoch] = self._clock()
 
     def precopied(self, outcome: CaptureResult) -> None:
         self._metrics.precopy_iteration(outcome)
@@ -180,22 +186,22 @@ class PrimaryStats:
         self.copied = min(self.copied + done, self._ram_pages)
 
     def acked(self, epoch: int) -> None:
-        now = time.monotonic_ns()
+        now = self._clock()
         self._acked_of = self._staged_at.pop(epoch, now)
         self._metrics.acked(now - self._acked_of)
 
     def closed(self, number: int) -> None:
         """Record that a checkpoint has closed an output epoch. `number` is the output buffer's, not the engine's."""
-        self._delay.closed(number, time.monotonic_ns())
+        self._delay.closed(number, self._clock())
 
     def released(self, number: int) -> None:
         """Record a release up to output epoch `number`."""
-        now = time.monotonic_ns()
+        now = self._clock()
         for closed in self._delay.released(number):
             self._metrics.released(now - closed)
 
     def unplugged(self) -> None:
-        self._delay.unplugged(time.monotonic_ns())
+        self._delay.unplugged(self._clock())
 
     def discarded(self) -> None:
         """Record that all epochs in flight were discarded."""
@@ -217,7 +223,7 @@ class PrimaryStats:
 
     def disks(self, to_copy: int) -> None:
         """Record how many bytes the disk resync has left."""
-        self._disks.seen(to_copy, time.monotonic_ns())
+        self._disks.seen(to_copy, self._clock())
         self._metrics.disks_out_of_sync(to_copy)
 
     def wrote(self, nbytes: int) -> None:
@@ -237,7 +243,7 @@ class PrimaryStats:
         """Record a reading of the output buffer. `dropped`: total dropped packets per interface. Raises one alarm for
         each burst of drops, and one after a repair of the output path.
         """
-        now = time.monotonic_ns()
+        now = self._clock()
         self._metrics.output(stats, dropped)
         self._delay.seen(stats.buffered_packets, now, stats.released_packets)
         more = {name: packets - self._dropped.get(name, 0) for name, packets in dropped.items()}

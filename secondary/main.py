@@ -13,6 +13,8 @@ from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.util.clock import Clock
+from checkpointd.util.proc import uptime_ns
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context, raise_file_limit
 
@@ -50,7 +52,8 @@ def run_secondary(options: SecondaryOptions) -> int:
         metrics = SecondaryMetrics(list(SecondaryState))
         metrics.follow_logs(lambda: writer.lost)
         keys = KeyStore(options.state_dir / "keys")
-        service = SecondaryService(options, hypervisor, keys=keys, context=context, metrics=metrics)
+        clock = Clock(uptime_ns)  # includes a suspend of this host, during which the replicas age
+        service = SecondaryService(options, hypervisor, keys=keys, context=context, metrics=metrics, clock=clock)
         stack.callback(service.close)  # before context.term(), which waits for every socket
         serve(
             stack,

@@ -51,7 +51,7 @@ from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, UsageError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import identify, uptime_ns
+from checkpointd.util.proc import identify
 from checkpointd.wire import messages
 from checkpointd.wire.frames import FrameError
 from checkpointd.wire.server import ReplicationServer
@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
     from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
+    from checkpointd.util.clock import Clock
     from checkpointd.wire.frames import Header
     from checkpointd.wire.keys import KeyStore
     from checkpointd.wire.messages import Message
@@ -104,7 +105,7 @@ class SecondaryService:
         keys: KeyStore,
         metrics: SecondaryMetrics,
         make_fence: Callable[[DomainInfo, str], Fence] | None = None,
-        clock: Callable[[], int] = uptime_ns,
+        clock: Clock,
     ) -> None:
         self.on_ready: Callable[[], object] | None = None  # called once run() serves
         self.on_state: Callable[[StateChange], None] | None = None  # called when a guest's state changes
@@ -163,6 +164,7 @@ class SecondaryService:
             on_error=self._on_bad_frame,
             on_tick=self._tick,
             tick_s=tick_ns / 1e9,
+            clock=clock,
         )
         self._preflight = PreflightResponder(options, hypervisor, GuardedLink(self._server, _log_check_error))
         metrics.on_error = self._report_error

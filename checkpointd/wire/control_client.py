@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 import math
 import threading
-import time
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import WireError
 from checkpointd.util.wake import Wake
 from checkpointd.wire import connect_errors
@@ -59,7 +59,7 @@ class ControlLink:
         on_error: Callable[[FrameError], None],
         on_fatal: Callable[[BaseException], None],
         on_rtt: Callable[[int], None] | None = None,
-        clock: Callable[[], int] = time.monotonic_ns,
+        clock: Callable[[], int] = MONOTONIC,
     ) -> None:
         self._context = context
         self._endpoint = endpoint

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections import Counter, deque
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.wake import Wake
 from checkpointd.wire import versions
 from checkpointd.wire.frames import Channel, FrameError, Header, Kind, pack_message, unpack_message
@@ -82,12 +82,14 @@ class ReplicationServer:
         on_error: Callable[[Peer, FrameError], None],
         on_tick: Callable[[], None],
         tick_s: float,
+        clock: Clock = MONOTONIC,
     ) -> None:
         self._on_control = on_control
         self._on_bulk = on_bulk
         self._on_error = on_error
         self._on_tick = on_tick
-        self._tick_s = tick_s
+        self._tick_ns = round(tick_s * 1e9)
+        self._clock = clock
         self._posted: deque[Callable[[], object]] = deque()
         self._poller = zmq.Poller()
         self._watched: dict[int, Callable[[], None]] = {}  # by descriptor
@@ -168,15 +170,15 @@ class ReplicationServer:
         poller = self._poller
         for source in (self._control, self._bulk, self._wake.fd):
             poller.register(source, zmq.POLLIN)
-        tick_at = time.monotonic()
+        tick_at = self._clock()
         while not self._stopping:
-            now = time.monotonic()
+            now = self._clock()
             if now >= tick_at:
                 self._on_tick()
                 for peer, ack in list(self._unsent.values()):
                     self._send_ack(peer, ack)
-                tick_at = now + self._tick_s
-            ready = dict(poller.poll(math.ceil(max(0.0, tick_at - now) * 1000)))
+                tick_at = now + self._tick_ns
+            ready = dict(poller.poll(math.ceil(self._clock.seconds_until(tick_at) * 1000)))
             # Control first: otherwise a posted call could time out a peer whose heartbeat is already queued.
             if self._control in ready:
                 self._receive(self._control, Channel.CONTROL_TO_SECONDARY, _CONTROL_BATCH)

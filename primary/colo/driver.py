@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
     from checkpointd.net.base import OutputBuffer
     from checkpointd.primary.machine import PrimaryMachine
     from checkpointd.primary.peer import SecondaryPeer
+    from checkpointd.util.clock import Clock
     from checkpointd.util.problem import Problem
     from checkpointd.wire.control_client import ControlLink
     from checkpointd.wire.messages import ColoReport
@@ -54,6 +54,7 @@ class ColoDriver:
         handle: Callable[[e.PrimaryEvent], None],
         count_dirty: Callable[[], int],
         record: Callable[[history.ColoEvent], None],
+        clock: Clock,
     ) -> None:
         """`machine` is only read; `handle` passes an event to it. `connect` creates the mirror link of a session and
         term. `count_dirty`: see MemoryCapture. `record` adds an event to the history.
@@ -66,6 +67,7 @@ class ColoDriver:
         self._connect = connect
         self._handle = handle
         self._count_dirty = count_dirty
+        self._clock = clock
         self._record = record
         self._interval_ns = machine.scheduler.interval.min_ns
         self._policy = ColoPolicy(self._interval_ns, machine.policy.max_output_delay_ns)
@@ -83,7 +85,7 @@ class ColoDriver:
 
     def status(self) -> ColoStatus:
         """Thread-safe."""
-        return self._policy.status(time.monotonic_ns())
+        return self._policy.status(self._clock())
 
     def update_metrics(self) -> None:
         self._metrics.colo(self.status())
@@ -101,7 +103,7 @@ class ColoDriver:
 
     def staged(self, epoch: int, event: e.Staged) -> None:
         """Record a checkpoint."""
-        now = time.monotonic_ns()
+        now = self._clock()
         self._paused_at[epoch] = now - event.pause_ns
         if (length_ns := self._policy.staged(epoch, now)) is not None:
             self._metrics.colo_checkpoint(length_ns)
@@ -116,7 +118,7 @@ class ColoDriver:
             self._mirror.acked(closed)
 
     def acked(self, epoch: int) -> None:
-        now = time.monotonic_ns()
+        now = self._clock()
         self._policy.acked(epoch, now - self._paused_at.get(epoch, now), now)
         self._paused_at = {later: at for later, at in self._paused_at.items() if later > epoch}
 
@@ -124,7 +126,7 @@ class ColoDriver:
 
     def on_report(self, report: ColoReport) -> None:
         was_lost, rollbacks = self._policy.vm_lost, self._policy.rollback_count
-        trigger = self._policy.reported(report, time.monotonic_ns())
+        trigger = self._policy.reported(report, self._clock())
         if self._policy.rollback_count > rollbacks:
             self._metrics.colo_rollback(report.rollback_ns)
         if self._policy.vm_lost and not was_lost:
@@ -139,13 +141,13 @@ class ColoDriver:
         """Process a reading of the output buffer, whose oldest frame has waited for at least `waited_ns`. The mirror
         thread cannot time a frame whose record was lost.
         """
-        now = time.monotonic_ns()
+        now = self._clock()
         if self._policy.active and now >= self._policy.late_at(now - waited_ns) and not self._machine.in_flight:
             self._handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
 
     def update(self) -> None:
         """Advance the policy, and apply its decisions. Call this after each event of the epoch loop."""
-        now, policy = time.monotonic_ns(), self._policy
+        now, policy = self._clock(), self._policy
         self._count_releases()
         if self._mirror is not None and self._mirror.error is not None:
             policy.fail(problems.mirror_failed(self._mirror.error), now)
@@ -222,7 +224,7 @@ class ColoDriver:
             return
         session = self._peer.session
         connect = partial(self._connect, self._control, session.number, session.term)
-        self._mirror = MirrorThread(records, connect, self._output.release_frames)
+        self._mirror = MirrorThread(records, connect, self._output.release_frames, self._clock)
         self._counted = Releases()
 
     def _count_releases(self) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import math
 import threading
-import time
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.primary.colo.waiting_frames import Releases, WaitingFrame
+    from checkpointd.util.clock import Clock
     from checkpointd.wire.mirror_client import MirrorLink
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,11 @@ class MirrorThread:
     """Serves one attempt at COLO, within one session. The methods are for the epoch loop."""
 
     def __init__(
-        self, records: socket.socket, connect: Callable[[], MirrorLink], release: Callable[[int, int], None]
+        self,
+        records: socket.socket,
+        connect: Callable[[], MirrorLink],
+        release: Callable[[int, int], None],
+        clock: Clock,
     ) -> None:
         """`records`: from OutputBuffer.open_mirror(); close() closes it. `connect` is called on the thread. `release`:
         OutputBuffer.release_frames().
@@ -46,6 +50,7 @@ class MirrorThread:
         self._records = records
         self._connect = connect
         self._release = release
+        self._clock = clock
         self._frames = WaitingFrames()
         self._buffer = memoryview(bytearray(MAX_RECORD))
         self._posted: deque[Callable[[MirrorLink], None]] = deque()
@@ -64,7 +69,7 @@ class MirrorThread:
 
     def acked(self, closed: int) -> None:
         """Record that an ack has released all output epochs up to `closed`."""
-        now = time.monotonic_ns()
+        now = self._clock()
         self._post(lambda _: self._frames.acked(closed, now))
 
     def close(self) -> None:
@@ -105,9 +110,9 @@ class MirrorThread:
         while not self._closing:
             poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link.wants_to_send else zmq.POLLIN)
             deadline = link.deadline
-            wait_ms = None if deadline is None else max(0, math.ceil((deadline - time.monotonic_ns()) / 1e6))
+            wait_ms = None if deadline is None else max(0, math.ceil((deadline - self._clock()) / 1e6))
             ready = dict(poller.poll(wait_ms))
-            now = time.monotonic_ns()
+            now = self._clock()
             if link.socket in ready:  # first, because clients are waiting
                 self._release_vouched(link, now)
             if wake in ready:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import threading
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -15,6 +14,7 @@ from checkpointd.primary.disk.rate_limit import ResyncRateLimit
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.primary.memory.capture import Frame
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY, Kind
 from checkpointd.wire.resync_state import ResumePoint, Span
@@ -49,6 +49,7 @@ class DiskCapture:
         comparer: RegionComparer,
         run: Callable[[Callable[[], None]], None],
         resync_rate: int | None = None,
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`run`: see ChangeTracking. `resync_rate`: see ResyncRateLimit."""
         self._tracking = ChangeTracking(disks.trackers, run)
@@ -57,6 +58,7 @@ class DiskCapture:
         self._disks = disks
         self._unsent = OutOfSync(self._write_log.sizes)  # announced to the secondary, and in no part yet
         self._announcement: list[RegionRange] = []  # of a resync that starts with the next part
+        self._clock = clock
         self._rate = ResyncRateLimit(resync_rate)
         self._session = b""  # the secondary's identifier for this session; b"": none
         self._consistent = False  # the secondary's volumes were consistent when the session began
@@ -122,11 +124,11 @@ class DiskCapture:
         self._scrub.cancel()
         self._announcement = self._resync.start(self._since) or [RegionRange(0, 0, 0)]  # also if nothing differs
         self._changed = True  # remember the epoch after the resync even if nothing differs
-        self._rate.start(self.to_copy, time.monotonic_ns())
+        self._rate.start(self.to_copy, self._clock())
 
     def throttle(self, *, unthrottled: bool) -> None:
         """Let the resync advance as far as --resync-rate allows, or without limit."""
-        self._resync.pause_at(self._rate.pause_at(self.to_copy, time.monotonic_ns(), unthrottled=unthrottled))
+        self._resync.pause_at(self._rate.pause_at(self.to_copy, self._clock(), unthrottled=unthrottled))
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
         """Turn all writes so far into frames for the part in `arena`, and return their size in bytes.
@@ -155,7 +157,7 @@ class DiskCapture:
         self._changed |= bool(pieces)
         self._tracking.wrote(pieces)
         if epoch is not None:
-            self._tracking.closed(epoch, time.monotonic(), changed=self._changed)
+            self._tracking.closed(epoch, self._clock() / 1e9, changed=self._changed)
             if self._consistent and self._durable is None:  # if nothing differs, the secondary reports no synced epoch
                 self._durable = scrub.DurableEpoch(0, closed)
         if epoch is not None and self._changed:

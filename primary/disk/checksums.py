@@ -8,11 +8,11 @@ from __future__ import annotations
 import logging
 import queue
 import threading
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from checkpointd.native import DIGEST_SIZE
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.wire.messages import RegionsReply, RegionsRequest
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class LocalChecksums:
 class _PendingRequest:
     request: RegionsRequest
     callback: Callable[[list[RegionChecksums]], None]
-    sent_at: float  # time.monotonic()
+    sent_at: float  # s, by the engine's clock
 
 
 class DiskExecutor(Protocol):
@@ -63,11 +63,14 @@ class DiskExecutor(Protocol):
 class RegionComparer:
     """Requests checksums from the secondary, and computes the local ones. Epoch loop thread only."""
 
-    def __init__(self, disks: Disks, send: Callable[[RegionsRequest], object], executor: DiskExecutor) -> None:
+    def __init__(
+        self, disks: Disks, send: Callable[[RegionsRequest], object], executor: DiskExecutor, clock: Clock = MONOTONIC
+    ) -> None:
         """`send` sends a request to the secondary. Pass the results of `executor` to on_local()."""
         self._disks = disks
         self._send = send
         self._executor = executor
+        self._clock = clock
         self._number = 0
         self._pending: dict[int, _PendingRequest] = {}
         self._replies: dict[int, RegionsReply] = {}  # whose regions are being read locally
@@ -76,7 +79,7 @@ class RegionComparer:
         """Compare up to REGIONS_MAX regions of a disk, and call `callback` with the result."""
         self._number += 1
         request = RegionsRequest(self._number, disk, first, count)
-        self._pending[request.number] = _PendingRequest(request, callback, time.monotonic())
+        self._pending[request.number] = _PendingRequest(request, callback, self._clock() / 1e9)
         self._send(request)
 
     def cancel(self) -> None:
@@ -111,7 +114,7 @@ class RegionComparer:
         """Repeat requests that have timed out. Each gets a new number, because the secondary checks an UNCHANGED entry
         against its latest reply.
         """
-        now = time.monotonic()
+        now = self._clock() / 1e9
         for number, pending in [*self._pending.items()]:
             if now - pending.sent_at > REQUEST_TIMEOUT and number not in self._replies:
                 del self._pending[number]

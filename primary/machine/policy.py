@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 # While output is buffered, the guest must suspend within this fraction of --max-output-delay (2 s by default). Clients
 # wait meanwhile, and a guest that itself waits for a network reply cannot suspend until its output is released.
 SUSPEND_FRACTION = 0.4
+INVALIDATE_TIMEOUT_NS = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +38,7 @@ class PrimaryPolicy:
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
     fence_delay_ns: int = 0  # from the last contact to the fence: --peer-timeout plus --fence-delay
-    invalidate_timeout_ns: int = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
+    invalidate_timeout_ns: int = INVALIDATE_TIMEOUT_NS
     retry_interval_ns: int = 500_000_000  # for unanswered requests, which a broken connection may have lost
     exit_check_interval_ns: int = 5_000_000_000  # between two CheckPeerExit, each of which may block the loop for 1 s
 
@@ -73,6 +74,7 @@ def primary_policy(
         disks=domain.disks is not None,
         buffers_output=domain.output.table is not None,
         fence_delay_ns=options.peer_timeout + options.fence_delay,
+        invalidate_timeout_ns=INVALIDATE_TIMEOUT_NS,
     )
 
 

@@ -5,7 +5,6 @@ Arenas, bitmaps and the mapping cache are allocated at startup, so that a pause 
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -13,6 +12,7 @@ from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.frames import Kind
 
@@ -62,8 +62,10 @@ class MemoryCapture:
         suspend_timeout_ns: int,
         sealed: bool = True,
         unlogged: Container[int] = (),
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`sealed`: compute frame digests. `unlogged`: see Domain.unlogged."""
+        self._clock = clock
         self._table = table
         self._nr_pfns = nr_pfns
         self.key = key  # for digests; replaced with each session
@@ -93,7 +95,7 @@ class MemoryCapture:
         """
         arena = self.arenas[index]
         self._sealed[index] = []
-        arena.audits = self._audit.gathers(self.key, time.monotonic_ns())
+        arena.audits = self._audit.gathers(self.key, self._clock())
         outcome = native.pause(
             self._table,
             self.mappings,
@@ -112,7 +114,7 @@ class MemoryCapture:
             self.known = None
             self._audit_cursor = outcome.cursor
             self._audit.changed(self.dirty.carried[index])
-            due = self._audit.epoch(bytes(arena.audit), self.key, time.monotonic_ns())
+            due = self._audit.epoch(bytes(arena.audit), self.key, self._clock())
             # A device model's state is mostly zeros, and is sent in full with every epoch.
             devices = self._codec.compress(arena.devices) if arena.devices else b""
             tail = [(Kind.CONTEXT, arena.context), (Kind.DEVICES, memoryview(devices)), (Kind.AUDIT, memoryview(due))]

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.replica import GuestDisks
     from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
     from checkpointd.secondary.receive.budget import Budget
+    from checkpointd.util.clock import Clock
     from checkpointd.util.problem import Problem
     from checkpointd.wire import messages
     from checkpointd.wire.frames import BytesLike, Header
@@ -89,7 +90,7 @@ class DriverContext:
     run_dir: Path
     make_fence: Callable[[DomainInfo, str], Fence]  # (guest, primary's address)
     identity: HostIdentity  # of this process
-    clock: Callable[[], int]  # ns; monotonic, and includes host suspend (uptime_ns())
+    clock: Clock
     image_exists: Callable[[str], bool]  # (UUID): whether an earlier process left an image file
     is_running: Callable[[str], bool | None]  # (UUID): whether the promoted guest runs here; None: unknown. May block
     on_state: Callable[[StateChange], None]

@@ -97,7 +97,7 @@ class GuestDriver:
         policy = FailoverPolicy(context.engine_restart_ns, min(timeouts.fence_ns, LATE_FENCE_NS))
         self.machine = ClusterMachine(policy, record) if managed else SecondaryMachine(policy, record, unfinished)
         self.trace = EventTrace()
-        self._reporter = GuestReporter(uuid, self.machine, name, unfinished, last)
+        self._reporter = GuestReporter(uuid, self.machine, name, unfinished, last, clock)
         self._liveness = PeerLiveness(self.machine, timeouts, clock, partial(context.neighbours, uuid))
         self._connections = Connections(self.machine, link)
         self._context = context

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import Ownership
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+    from checkpointd.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -83,9 +83,9 @@ class Fencer:
         failover_log: FailoverLog,
         make_fence: Callable[[DomainInfo, str], Fence],
         fence_timeout: float,
-        clock: Callable[[], int],
+        clock: Clock,
     ) -> None:
-        """`fence_timeout` is in seconds. `clock` returns monotonic ns."""
+        """`fence_timeout` is in seconds."""
         self.forced_ns: int | None = None  # when an operator last ran `failover --force`; set by any thread
         self._uuid = uuid
         self._records = failover_log.records
@@ -174,7 +174,7 @@ class Fencer:
             if forced:
                 result = FenceResult(True, self._override_proof)
             elif self._fence is not None:
-                self._fence.begin_attempt(time.monotonic_ns() - (self._clock() - since_ns), returned)
+                self._fence.begin_attempt(self._clock.to_monotonic(since_ns), returned)
                 result = self._fence.fence(self._fence_timeout)
                 if not result.fenced and returned():
                     result = reachable

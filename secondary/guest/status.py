@@ -10,6 +10,7 @@ from checkpointd.daemon import runbook
 from checkpointd.daemon.history import StateChange, utc
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.secondary.machine import PROMOTED, SecondaryState
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ class GuestReporter:
         name: str = "",
         unfinished: FailoverRecord | None = None,
         last: StateChange | None = None,
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`unfinished` and `last`: the interrupted failover and the last state change of an earlier process."""
         self.uuid = uuid
@@ -50,6 +52,7 @@ class GuestReporter:
         self.since = time.time()  # s; of the current state
         self.acked_ns: int | None = None  # of the last epoch, by the driver's clock
         self.in_colo_mode = False  # the last session's primary has requested a secondary VM
+        self._clock = clock
         self._machine = machine
         self._reported = machine.state  # for status(); follows the machine once a transition is complete
         self._epoch = unfinished.epoch if unfinished else None
@@ -139,7 +142,7 @@ class GuestReporter:
         logged_at = self._failure_logged_at
         repeated = state in _RETRY_STATES and logged_at is not None and reason == self._failure
         if state is SecondaryState.FAILED:
-            now = time.monotonic()
+            now = self._clock() / 1e9
             repeated = repeated or (logged_at is not None and now - logged_at < FAILURE_LOG_INTERVAL)
             self._failure = reason
             self._failure_logged_at = logged_at if repeated else now

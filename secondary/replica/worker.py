@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import shutil
-import time
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -37,6 +36,7 @@ from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
+from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import (
     CheckpointdError,
     SplitBrainError,
@@ -90,7 +90,7 @@ class ReplicaWorker:
         *,
         replica_dir: Path | None,
         exporter: ImageExporter | None,
-        clock: Callable[[], int] = time.monotonic_ns,
+        clock: Callable[[], int] = MONOTONIC,
     ) -> None:
         self.disks = disks
         self._overwrite_check = overwrite_check

@@ -1,5 +1,8 @@
 """Applies a test's settings in a process that the fork server has started."""
 
+from tests.support import clock
+
 
 def prepare() -> None:
     """Called in each forked process, with its own environment, before its module runs."""
+    clock.install_in_child()

@@ -19,6 +19,7 @@ from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.device import DeviceFence
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fence_device import FenceDevice
 from tests.support.processes import TIMEOUT, until
@@ -222,7 +223,7 @@ def test_fence_earlier_success_does_not_count_for_a_session_that_has_continued(
     """The device was that of another host, for example, and has been corrected since."""
     uuid = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
     failovers = FailoverLog(OwnershipStore(tmp_path))
-    secondary = Fencer(uuid, failovers, lambda *_: fence(bmc.device(HOST)), TIMEOUT, time.monotonic_ns)
+    secondary = Fencer(uuid, failovers, lambda *_: fence(bmc.device(HOST)), TIMEOUT, Clock())
     secondary.start_session(DomainInfo(uuid, 4, "web", 64, 64, "xen", HostIdentity("a1", 0, 0)), HOST)
     assert fence(bmc.device(HOST)).fence(TIMEOUT).fenced
     bmc.set_power(on=True)

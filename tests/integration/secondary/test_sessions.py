@@ -20,6 +20,7 @@ from checkpointd.secondary.receive.content import Part
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import UnsupportedGuestError, UsageError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
@@ -137,6 +138,7 @@ def test_replica_dir_on_copy_on_write_file_system_is_refused(
             lab.secondary.service._hypervisor,
             context=lab.context,
             keys=lab.secondary_keys,
+            clock=Clock(),
             metrics=lab.secondary.metrics,
         )
 

@@ -51,6 +51,7 @@ from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.mirror_client import MirrorLink
 from checkpointd.wire.sockets import Endpoint, new_context
 from tests.support import DISK_JOURNAL
+from tests.support.clock import SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
 
@@ -270,11 +271,13 @@ class Secondary:
                 **options,
             }
             self.metrics = SecondaryMetrics(list(SecondaryState))
+            self.clock = SkippingClock()
             self.service = SecondaryService(
                 SecondaryOptions(state_dir=state, run_dir=directory / "run", **chosen),
                 EmbeddedHypervisor("secondary", directory / "run"),
                 keys=KeyStore(state / "keys"),
                 context=context,
+                clock=self.clock,
                 metrics=self.metrics,
             )
             self.states: list[str] = []
@@ -420,6 +423,7 @@ class Engine:
             block = records.reserve_epochs(guest.info.uuid)
             self.gate = Gate(context, endpoint, own)
             self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(PrimaryState))
+            self.clock = SkippingClock()
             self.service = PrimaryService(
                 PrimaryOptions(
                     domid=guest.info.domid,
@@ -448,10 +452,12 @@ class Engine:
                     deliver=deliver,
                     on_error=fatal,
                     on_fatal=fatal,
+                    clock=self.clock,
                 ),
                 bulk=lambda control: self.gate,
                 mirror=partial(MirrorLink.connect, context, endpoint, own),
                 watch=ProcessFence,
+                clock=self.clock,
                 metrics=self.metrics,
             )
             self.states: list[str] = []

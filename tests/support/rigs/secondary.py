@@ -40,6 +40,7 @@ from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support import DISK_JOURNAL
+from tests.support.clock import SkippingClock
 from tests.support.processes import until
 
 if TYPE_CHECKING:
@@ -193,11 +194,13 @@ class SecondaryRig:
             keep_images=directory / "keep",
             **{"peer_timeout": PEER_TIMEOUT_NS, "engine_restart_timeout": 0, "disk_journal": DISK_JOURNAL, **more},
         )
+        self.clock = SkippingClock()
         self.service = SecondaryService(
             options,
             cast("Hypervisor", self.hypervisor),
             context=context,
             keys=keys,
+            clock=self.clock,
             metrics=self.metrics,
             make_fence=(lambda *_: self.fence) if played else None,
         )

@@ -24,6 +24,7 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
+from tests.support.clock import SkippingClock
 from tests.support.fakes.xl import FakeDomains
 from tests.support.rigs.secondary import stabilize_peer_timeout
 
@@ -109,11 +110,13 @@ class XenSecondary:
             engine_restart_timeout=0,
             **on_disk,
         )
+        self.clock = SkippingClock()
         self.service = SecondaryService(
             options,
             cast("Hypervisor", FakeXen(folder)),
             context=self.context,
             keys=KeyStore(folder / "keys"),
+            clock=self.clock,
             metrics=SecondaryMetrics(list(SecondaryState)),
             make_fence=lambda *_: CountingFence(folder),
         )

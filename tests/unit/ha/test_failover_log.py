@@ -16,6 +16,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor, EmbeddedRestorer
 from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import HostIdentity, boot_id
 
@@ -48,7 +49,7 @@ def failovers(tmp_path: Path) -> FailoverLog:
 
 
 def started_fencer(failovers: FailoverLog, fence: Fence) -> Fencer:
-    made = Fencer(UUID, failovers, lambda *_: fence, 1.0, lambda: 0)
+    made = Fencer(UUID, failovers, lambda *_: fence, 1.0, Clock(lambda: 0))
     assert made.start_session(INFO, "192.0.2.1") is None
     return made
 
@@ -163,7 +164,7 @@ def test_running_fence_ends_when_peer_returns_and_may_have_stopped_it(failovers:
     started = tmp_path / "started"
     command = ("sh", "-c", f"touch {started}; sleep 20")
     fence = CommandFence(command, FenceTarget(UUID, "web", 4, "192.0.2.1", "boot"))
-    secondary = Fencer(UUID, failovers, lambda *_: fence, 600.0, lambda: 0)
+    secondary = Fencer(UUID, failovers, lambda *_: fence, 600.0, Clock(lambda: 0))
     secondary.start_session(INFO, "192.0.2.1")
     done = secondary.fence(1, 2, 8, 0, returned=started.exists)
     assert done.result == FenceResult(False, "192.0.2.1 is reachable again")

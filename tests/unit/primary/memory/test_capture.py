@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from types import SimpleNamespace
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from checkpointd.primary.memory import capture
 from checkpointd.primary.memory.audit import WAIT_NS
 from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.primary.memory.dirty import DirtySet
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.wire.frames import AUDIT_ENTRY, Kind
 from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND, Guest, text
 
 PFNS = 200
 
 
-def memory_capture(guest: Guest, audit_pages: int) -> MemoryCapture:
+def memory_capture(guest: Guest, audit_pages: int, clock: Clock = MONOTONIC) -> MemoryCapture:
     return MemoryCapture(
         guest.table,
         guest.nr_pfns,
@@ -30,16 +28,14 @@ def memory_capture(guest: Guest, audit_pages: int) -> MemoryCapture:
         mapping_budget=EXTENT * PAGE,
         audit_pages=audit_pages,
         suspend_timeout_ns=SECOND,
+        clock=clock,
     )
 
 
-def test_clean_pages_are_audited_unless_dirtied_later(
-    make_guest: Callable[..., Guest], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clean_pages_are_audited_unless_dirtied_later(make_guest: Callable[..., Guest]) -> None:
     now = 0
-    monkeypatch.setattr(capture, "time", SimpleNamespace(monotonic_ns=lambda: now))
     guest = make_guest()
-    memory = memory_capture(guest, audit_pages=4)
+    memory = memory_capture(guest, audit_pages=4, clock=Clock(lambda: now))
 
     def take(*written: int) -> set[int]:
         """Dirty these pages, take an epoch, and return the pfns that are audited with it."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 
 import pytest
 
@@ -12,6 +11,7 @@ from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.secondary.guest.status import GuestReporter
 from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.clock import Clock
 from checkpointd.util.problem import Problem
 from tests.support.rigs.secondary_machine import SECOND, UUID, active, feed, in_standby, machine, promoting, state
 
@@ -44,12 +44,11 @@ def test_retry_with_same_failure_is_logged_once(caplog: pytest.LogCaptureFixture
     assert len(caplog.records) == 2
 
 
-def test_retry_with_changing_failure_is_logged_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:
-    secondary = in_standby()
-    reporter = GuestReporter(UUID, secondary, "shop")
+def test_retry_with_changing_failure_is_logged_each_minute() -> None:
+    secondary, second = in_standby(), 0
+    reporter = GuestReporter(UUID, secondary, "shop", clock=Clock(lambda: second * 10**9))
     logged = []
     for second in range(180):
-        monkeypatch.setattr(time, "monotonic", lambda second=second: float(second))
         for after in (SecondaryState.FENCING, SecondaryState.FAILED):
             secondary._enter(
                 after, secondary.reason if after is SecondaryState.FENCING else Problem("fence-failed", f"at {second}")

@@ -17,6 +17,7 @@ from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
+from checkpointd.util.clock import Clock
 from tests.support.rigs.secondary_machine import (
     DEAD,
     ENGINE_GONE,
@@ -360,7 +361,7 @@ def run_scenario(store: OwnershipStore, failover_log: FailoverLog, crash_at: int
 def perform(step: ev.Instruction, failover_log: FailoverLog) -> ev.SecondaryEvent | None:
     match step:
         case ev.StoreTerm():
-            return Fencer(UUID, failover_log, Mock(), 1.0, int).store_term(step)
+            return Fencer(UUID, failover_log, Mock(), 1.0, Clock()).store_term(step)
         case ev.Commit(epoch):
             return committed(epoch)
         case ev.ProbePeer(attempt):

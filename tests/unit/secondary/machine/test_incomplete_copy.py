@@ -17,6 +17,7 @@ from checkpointd.secondary.guest.claims import store_claim
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
+from checkpointd.util.clock import Clock
 from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, feed, hello, in_standby
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def test_failover_is_complete_only_with_all_confirmed_writes(history: str, tmp_p
     assert isinstance(step, ev.StoreTerm)
     records = OwnershipStore(tmp_path)
     records.update(UUID, lambda _: STANDBY)
-    Fencer(UUID, FailoverLog(records), Mock(), 1, lambda: 0).store_term(step)
+    Fencer(UUID, FailoverLog(records), Mock(), 1, Clock()).store_term(step)
     assert ("old" in records.load(UUID).generations) == complete
 
 
