@@ -27,36 +27,43 @@ ON_REQUEST, ON_REQUEST_NS = "5m", 300 * 10**9  # expires by SkippingClock.expire
 NEVER, NEVER_NS = "1h", 3600 * 10**9  # the maximum of most options; outlasts one call of expire()
 
 STEP_NS = ON_REQUEST_NS // SLACK_DIVISOR // 2  # per tick; twice as much would count as a stall of the daemon itself
-EXPIRY_NS = ON_REQUEST_NS + 2 * STEP_NS
+TIMED_OUT_NS = ON_REQUEST_NS + STEP_NS  # once a message is older than this, a tick has acted on its timeout
+EXPIRY_NS = TIMED_OUT_NS + STEP_NS
+MAX_LIVE_AGE_NS = ON_REQUEST_NS // 4  # of a live peer's last message; a neighbour counts as alive up to half
 REPEAT_DELAY = 0.5  # s until expire() advances again; doubles each time, so that the sum stays below NEVER
+_DAY_NS = 24 * NEVER_NS  # outlasts all that one test skips
 
+# The primary's failure timeouts in ns, by option. The secondary also reads the first.
+OPTIONS = {
+    "peer_timeout": ON_REQUEST_NS,
+    "ack_timeout": NEVER_NS,
+    "stall_timeout": _DAY_NS,  # also the watchdog's limit
+    "suspend_timeout": ON_REQUEST_NS,  # native code waits for this in real time, so expire() does not affect it
+    "max_output_delay": 0,  # unlimited
+}
 # The failure timeouts that have no option.
-FIXED_TIMEOUTS = dict.fromkeys(
-    (
-        "checkpointd.primary.machine.machine.LAST_WRITES_NS",
-        "checkpointd.primary.machine.machine.READY_TIMEOUT_NS",
-        "checkpointd.primary.machine.output_delay.PROMPT_SUSPEND_NS",
-        "checkpointd.primary.machine.peer_fencing.STALL_NS",
-        "checkpointd.secondary.colo.driver.SWITCHOVER_DELAY_NS",
-        "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS",
-        "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS",
-        "checkpointd.secondary.machine.peer_state.MAX_UNREACHABLE_NS",
-        "checkpointd.secondary.service.STUCK_NS",
-        "checkpointd.wire.session.REPLY_TIMEOUT_NS",
-    ),
-    24 * NEVER_NS,
-) | dict.fromkeys(
-    (
-        "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS",
-        "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS",
-        "checkpointd.wire.mirror_client.WINDOW_TIMEOUT_NS",
-    ),
-    ON_REQUEST_NS,
-)
+FIXED_TIMEOUTS = {
+    "checkpointd.block.io_stall.LIMIT": _DAY_NS // 10**9,
+    "checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30,  # no fallback to Remus because COLO is slow
+    "checkpointd.primary.machine.machine.LAST_WRITES_NS": _DAY_NS,
+    "checkpointd.primary.machine.machine.READY_TIMEOUT_NS": _DAY_NS,
+    "checkpointd.primary.machine.output_delay.PROMPT_SUSPEND_NS": _DAY_NS,
+    "checkpointd.primary.machine.peer_fencing.STALL_NS": _DAY_NS,
+    "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS": ON_REQUEST_NS,
+    "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS": ON_REQUEST_NS,
+    "checkpointd.secondary.colo.driver.SWITCHOVER_DELAY_NS": _DAY_NS,
+    "checkpointd.secondary.disk.snapshot_freeze.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of a freeze
+    "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
+    "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS": _DAY_NS,
+    "checkpointd.secondary.machine.peer_state.MAX_UNREACHABLE_NS": _DAY_NS,
+    "checkpointd.secondary.service.STUCK_NS": _DAY_NS,
+    "checkpointd.wire.mirror_client.WINDOW_TIMEOUT_NS": ON_REQUEST_NS,
+    "checkpointd.wire.session.REPLY_TIMEOUT_NS": _DAY_NS,
+}
 
 DIRECTORY_VARIABLE = "TEST_CLOCK_DIR"  # has one file for each daemon, named by its pid
 DAEMON_MODULES = ("checkpointd.primary.main", "checkpointd.secondary.main")  # each creates one Clock
-_REQUESTED, _SKIPPED = range(2)  # counters of ns; only the test writes the first, and only the daemon the second
+_REQUESTED, _SKIPPED = range(2)  # counters of ns; the test sets the first, and the daemon raises the second to it
 _COUNTER_BYTES = 16
 
 
@@ -65,8 +72,12 @@ class SkippingClock(Clock):
     block meanwhile.
     """
 
-    def __init__(self, source: Callable[[], int] = time.monotonic_ns, shared: mmap.mmap | None = None) -> None:
+    def __init__(
+        self, source: Callable[[], int] = time.monotonic_ns, shared: mmap.mmap | None = None, step_ns: int = STEP_NS
+    ) -> None:
+        """`shared`: see of_process(). `step_ns`: the most that one tick skips."""
         super().__init__(source)
+        self._step_ns = step_ns
         self._counters = memoryview(shared or bytearray(_COUNTER_BYTES)).cast("q")
 
     @classmethod
@@ -80,7 +91,8 @@ class SkippingClock(Clock):
         return super().__call__() + self._counters[_SKIPPED]
 
     def seconds_until(self, deadline_ns: int) -> float:
-        self._counters[_SKIPPED] += min(self._pending_ns, STEP_NS)
+        if pending_ns := self._pending_ns:
+            self._counters[_SKIPPED] += min(pending_ns, self._step_ns)
         return super().seconds_until(deadline_ns)
 
     @property
@@ -95,21 +107,28 @@ class SkippingClock(Clock):
         self._skip(time_ns)
         processes.until(lambda: not self._pending_ns, "the daemon's ticks")
 
-    def expire(self, until: Callable[[], object], description: str) -> None:
+    def jump(self, time_ns: int = EXPIRY_NS) -> None:
+        """Skip that much time between two ticks, as a stall of the daemon does. No other skip may be in progress."""
+        self._counters[_SKIPPED] += time_ns
+
+    def expire(self, until: Callable[[], object], description: str, live_ages: Callable[[], list[int]] = list) -> None:
         """Expire the timeouts that are ON_REQUEST, and wait for the result. Raises WaitTimeoutError.
 
-        This is repeated, because a dead peer's last message may be read later, and restarts the timeout. On return the
-        clock runs in real time again, so that no later timeout is affected.
+        This is repeated, because a dead peer's last message may be read later, and restarts the timeout. `live_ages`
+        returns the ns since the last message of each peer that must not time out; skipping waits for their heartbeats.
+        On return the clock runs in real time again.
         """
-        due, delay = 0.0, REPEAT_DELAY
+        goal_ns, due, delay = 0, 0.0, REPEAT_DELAY
 
         def expired() -> bool:
-            nonlocal due, delay
+            nonlocal goal_ns, due, delay
             if until():
                 return True
-            if not self._pending_ns and time.monotonic() >= due:
-                self._skip(EXPIRY_NS)
-                due, delay = time.monotonic() + delay, 2 * delay
+            skipped_ns = self._counters[_SKIPPED]  # before the ages, which must include it
+            if skipped_ns >= goal_ns and time.monotonic() >= due:
+                goal_ns, due, delay = skipped_ns + EXPIRY_NS, time.monotonic() + delay, 2 * delay
+            limits = [skipped_ns + MAX_LIVE_AGE_NS - age_ns for age_ns in live_ages()]
+            self._counters[_REQUESTED] = min([goal_ns, *limits])
             return False
 
         processes.until(expired, description)
@@ -123,6 +142,13 @@ def long_timeouts() -> Iterator[None]:
         for name, value in FIXED_TIMEOUTS.items():
             stack.enter_context(patch(name, value))
         yield
+
+
+def environment(directory: Path) -> dict[str, str]:
+    """Return the variables that give forked daemons long timeouts, and a SkippingClock in `directory`."""
+    options = OPTIONS | {"engine_restart_timeout": NEVER_NS}
+    variables = {f"CHECKPOINTD_{name.upper()}": f"{ns // 10**9}s" for name, ns in options.items()}
+    return variables | {DIRECTORY_VARIABLE: str(directory)}
 
 
 def install_in_child() -> None:
