@@ -35,6 +35,18 @@ def pytest_configure() -> None:
                 os.environ[name] = f"{parent}-{worker}"
 
 
+@pytest.fixture(scope="session", autouse=True)
+def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Forks checkpointd's processes, except in the system tests."""
+    if any(item.path.is_relative_to(ROOT / "tests/system") for item in request.session.items):
+        yield
+        return
+    from tests.support.rigs.fork_server import forking  # imported late: not needed in the lab's dom0
+
+    with forking():
+        yield
+
+
 @pytest.fixture
 def short_tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Like `tmp_path`, without the test's name: the path of a Unix socket is limited to 107 bytes."""

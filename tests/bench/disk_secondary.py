@@ -162,7 +162,7 @@ class Session(Closing):
         self._stack.close()
 
 
-def main(directory: Path, area: int) -> None:
+def serve(directory: Path, area: int) -> None:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})  # before any thread starts
     malloc.retain_freed_memory()  # as the daemon does
     keys, timeout_ns = KeyStore(directory / "keys"), round(TIMEOUT * 1e9)
@@ -173,5 +173,9 @@ def main(directory: Path, area: int) -> None:
     secondary.close()
 
 
+def main() -> None:
+    serve(Path(sys.argv[1]), int(sys.argv[2]))
+
+
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]))
+    main()

@@ -55,7 +55,7 @@ class Flow:
     cost: float  # ns of processor time for each byte, of both ends
 
 
-def main(kind: str, nbytes: int, *keys: str) -> None:
+def serve(kind: str, nbytes: int, *keys: str) -> None:
     malloc.retain_freed_memory()  # as both daemons do
     if kind == "ours":
         _ours(nbytes, KeyStore(Path(*keys)))
@@ -206,5 +206,9 @@ def _zmq_seconds(port: int, public: str, frames: int) -> float:
         return time.monotonic() - started
 
 
+def main() -> None:
+    serve(sys.argv[1], int(sys.argv[2]), *sys.argv[3:])
+
+
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), *sys.argv[3:])
+    main()

@@ -29,7 +29,7 @@ from tests.support.chaos.colo_kills import NO_SLOW_FALLBACK, VM_AND_MACHINE, VM_
 from tests.support.chaos.kill_plans import ENGINE, GUEST, MACHINE, SECONDARY_ONLY, Plan, during_failover
 from tests.support.oracles.kv_history import RecordingTransport, read_input_logs, surviving_history, unexplained_replies
 from tests.support.processes import until
-from tests.support.rigs.fork_server import ForkServer
+from tests.support.rigs.fork_server import forking
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
@@ -38,10 +38,9 @@ LONG_TIMEOUTS: dict[str, Any] = {"peer_timeout": HOUR, "ack_timeout": HOUR, "sta
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[ForkServer]:
-    made = ForkServer(NO_SLOW_FALLBACK)
-    yield made
-    made.close()
+def server() -> Iterator[None]:
+    with forking(NO_SLOW_FALLBACK):
+        yield
 
 
 class Colo:
@@ -97,7 +96,7 @@ class Colo:
 
 
 @pytest.fixture
-def start(server: ForkServer, pair: Pair, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Colo]]:
+def start(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Colo]]:
     """Creates a Colo. A busy machine causes neither a checkpoint nor a fallback."""
     monkeypatch.setattr(policy, "WINDOW_INTERVALS", 1 << 30)
     monkeypatch.setattr(policy, "FIRST_BACKOFF_NS", HOUR)
@@ -109,8 +108,7 @@ def start(server: ForkServer, pair: Pair, monkeypatch: pytest.MonkeyPatch) -> It
         made.append(Colo(pair, **options))
         return made[-1]
 
-    with server.forking():
-        yield make
+    yield make
     for colo in made:
         colo.transport.close()
 
@@ -165,8 +163,8 @@ PLANS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS, ids=str)
-def test_kill_in_colo_mode_violates_no_guarantee(plan: Plan, server: ForkServer, short_tmp_path: Path) -> None:
-    report = run_plan(plan, short_tmp_path, server)
+def test_kill_in_colo_mode_violates_no_guarantee(plan: Plan, server: None, short_tmp_path: Path) -> None:
+    report = run_plan(plan, short_tmp_path)
     assert not report.violations, "\n".join(report.violations)
     assert report.replies > 0
 

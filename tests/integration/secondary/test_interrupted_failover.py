@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,6 +22,7 @@ from checkpointd.ha.ownership import Side
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util import codec
+from checkpointd.util.spawn import module_command
 from checkpointd.wire import messages as m
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
@@ -74,7 +74,7 @@ class Scene:
 
     @contextmanager
     def process(self, point: str) -> Iterator[subprocess.Popen[bytes]]:
-        command = (sys.executable, xen_secondary.__file__, str(self.folder), *map(str, self.ports))
+        command = module_command(xen_secondary.__name__, str(self.folder), *map(str, self.ports))
         environment = {**os.environ, "CHECKPOINTD_FAULTS": f"{point}=kill", "PYTHONPATH": str(ROOT)}
         with subprocess.Popen(command, env=environment) as secondary:
             try:

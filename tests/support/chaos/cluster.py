@@ -33,6 +33,7 @@ from checkpointd.util.errors import StateError
 from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, Machine, create_bridge, parse_in_box, run
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.processes import command_line, until
+from tests.support.rigs.fork_server import forking
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -222,7 +223,6 @@ class Faults:
             return None
         log_line(f"killed the agent of {host.name}")
         agent.signal(signal.SIGKILL)
-        agent.continue_nsenter()
         until(lambda: agent.code is not None, "the agent's exit")
         return lambda: self._start_agent(host)
 
@@ -417,7 +417,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
-    sys.stdout.write(json.dumps(campaign(options.directory, options.seed, options.faults)) + "\n")
+    with forking():
+        sys.stdout.write(json.dumps(campaign(options.directory, options.seed, options.faults)) + "\n")
     return 0
 
 

@@ -11,13 +11,14 @@ import random
 import shutil
 import signal
 import threading
-from contextlib import suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from multiprocessing.util import Finalize
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import HostLostError
+from checkpointd.util.proc import with_environment
 from tests.support.chaos import kill_plans
 from tests.support.chaos.kill_plans import (
     BOTH_COPIES,
@@ -38,10 +39,10 @@ from tests.support.chaos.kill_plans import (
 )
 from tests.support.chaos.kills import ENGINE_RESTART, EpochScenario, FailoverScenario, Report, Scenario
 from tests.support.oracles.kv_history import read_input_logs
-from tests.support.processes import TIMEOUT, WaitTimeoutError, send_signal, state_of, until
-from tests.support.rigs.fork_server import ForkServer
+from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
+from tests.support.rigs.fork_server import forking, running
 from tests.support.rigs.host_processes import wait_exit
-from tests.support.rigs.installation import DOMID, GRACE, NEVER, Installation, check_exit, reported, resume
+from tests.support.rigs.installation import DOMID, NEVER, Installation, check_exit, reported, resume
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -133,9 +134,9 @@ class ColoReport(Report):
 
 
 class ColoInstallation(Installation):
-    """An installation in COLO mode, whose processes are children of a fork server."""
+    """An installation in COLO mode, whose processes are started by a fork server."""
 
-    def __init__(self, directory: Path, plan: Plan, server: ForkServer) -> None:
+    def __init__(self, directory: Path, plan: Plan) -> None:
         in_failover = plan.phase is Phase.FAILOVER
         super().__init__(
             directory,
@@ -143,13 +144,13 @@ class ColoInstallation(Installation):
             engine_restart_timeout=ENGINE_RESTART if in_failover or not plan.returns else NEVER,
             diverging=0 if in_failover else DIVERGING,  # so that the failover reaches the points of the merge
         )
-        self._server = server
 
     def start_primary(self, *arguments: str, domid: int = DOMID, faults: str = "") -> Daemon:
         return super().start_primary("--mode", "colo", "--interval", INTERVAL, *arguments, domid=domid, faults=faults)
 
     def _pid_of(self, module: str) -> int:
-        return next((pid for pid, command in self._server.children().items() if f".{module} " in command), 0)
+        own = with_environment(f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}")
+        return min(running(f"checkpointd.hypervisor.embedded.{module}").intersection(own), default=0)
 
     def vm_pid(self) -> int:
         """Return the pid of the secondary VM, also after its promotion; 0 if there is none."""
@@ -157,10 +158,6 @@ class ColoInstallation(Installation):
 
     def new_host_pid(self) -> int:
         return self.vm_pid() or self._pid_of("incoming")
-
-    def wait_stopped(self, daemon: Daemon) -> bool:
-        until(lambda: state_of(daemon.pid) == "T" or daemon.ended(0), f"a stop of {daemon.name}")
-        return not daemon.ended(0)
 
     def colo_status(self) -> dict[str, Any]:
         return dict(self.rig.status(PRIMARY).get("colo") or {})
@@ -174,16 +171,6 @@ class ColoInstallation(Installation):
     def divergences(self) -> int:
         inputs = [data for _, run in read_input_logs(self.logs()[:1]) for data in run.values()]
         return sum(b" random " in data for data in inputs)
-
-    def close(self) -> list[str]:
-        self.clients.close()
-        self.rig.kill_daemons()
-        with suppress(WaitTimeoutError):
-            until(lambda: not self._server.children(), "the exit of all processes", GRACE)
-        strays = self._server.children()
-        for pid in strays:
-            send_signal(pid)
-        return list(strays.values())
 
 
 class _ColoScenario(Scenario):
@@ -247,7 +234,7 @@ class _SteadyScenario(_ColoScenario, EpochScenario):
         primary = on.process_of(PRIMARY)
         if self.plan.victims == VM_AND_MACHINE:
             send_signal(primary.pid, signal.SIGSTOP)
-            on.wait_stopped(primary)
+            wait_stopped(primary.pid)
         self.kill_vm()
         if stopped and (stopped != primary.pid or self.plan.victims == VM_ONLY):
             resume(stopped)
@@ -278,7 +265,7 @@ class _SteadyScenario(_ColoScenario, EpochScenario):
             until(lambda: state_of(self.on.vm_pid()) == "T", "a stop of the secondary VM")
             return self.on.vm_pid()
         target = self.on.process_of(role)
-        assert self.on.wait_stopped(target), f"{target.name} exited before the failpoint\n{target.tail()}"
+        assert wait_stopped(target.pid), f"{target.name} exited before the failpoint\n{target.tail()}"
         return target.pid
 
     def _inject(self) -> int | None:
@@ -339,28 +326,27 @@ class _PromotionScenario(_ColoScenario, FailoverScenario):
         return "secondary" if self.plan.point in MERGED else super().surviving_disk()
 
 
-def run_plan(plan: Plan, directory: Path, server: ForkServer) -> ColoReport:
+def run_plan(plan: Plan, directory: Path) -> ColoReport:
     """Run the plan in `directory`, which must be new and have a short path, and check the outcome."""
     report = ColoReport(plan)
-    with server.forking():
-        installation = ColoInstallation(directory, plan, server)
-        scenario = _PromotionScenario if plan.phase is Phase.FAILOVER else _SteadyScenario
-        try:
-            scenario(plan, installation, report).run()
-        except Exception as error:  # noqa: BLE001 - reported with the logs, like any other violation
-            report.violations.append(f"{type(error).__name__}: {error}")
-        if report.violations:
-            report.violations.append(installation.rig.logs())
-        report.divergences = installation.divergences()
-        report.violations += [f"left behind: {stray}" for stray in installation.close()]
+    installation = ColoInstallation(directory, plan)
+    scenario = _PromotionScenario if plan.phase is Phase.FAILOVER else _SteadyScenario
+    try:
+        scenario(plan, installation, report).run()
+    except Exception as error:  # noqa: BLE001 - reported with the logs, like any other violation
+        report.violations.append(f"{type(error).__name__}: {error}")
+    if report.violations:
+        report.violations.append(installation.rig.logs())
+    report.divergences = installation.divergences()
+    report.violations += [f"left behind: {stray}" for stray in installation.close()]
     return report
 
 
 @functools.cache
-def _worker_server() -> ForkServer:
-    server = ForkServer(NO_SLOW_FALLBACK)
-    Finalize(None, server.close, exitpriority=0)  # a worker runs no atexit handlers
-    return server
+def _start_fork_server() -> None:
+    stack = ExitStack()
+    stack.enter_context(forking(NO_SLOW_FALLBACK))
+    Finalize(None, stack.close, exitpriority=0)  # a worker runs no atexit handlers
 
 
 def run_numbered(base: Path, numbered: tuple[int, Plan]) -> ColoReport:
@@ -368,7 +354,8 @@ def run_numbered(base: Path, numbered: tuple[int, Plan]) -> ColoReport:
     number, plan = numbered
     directory = base / str(number)
     directory.mkdir()
-    report = run_plan(plan, directory, _worker_server())
+    _start_fork_server()
+    report = run_plan(plan, directory)
     if not report.violations:
         shutil.rmtree(directory)
     return report

@@ -19,6 +19,7 @@ from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deploymen
 from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.processes import until
 from tests.support.rigs.bmc import Bmc
+from tests.support.rigs.fork_server import forking
 
 if TYPE_CHECKING:
     from tests.support.chaos.operators.deployment import Guest, GuestProcess
@@ -126,7 +127,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
-    with PartitionedPair(options.directory, options.seed, options.delay) as hosts:
+    with forking(), PartitionedPair(options.directory, options.seed, options.delay) as hosts:
         results = [hosts.run(options.scenario) for _ in range(options.times)]
         violations = hosts.violations
     violations += [text for machine in hosts.machines for text in machine.tracebacks()]

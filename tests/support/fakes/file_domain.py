@@ -29,6 +29,7 @@ from checkpointd.net import state
 from checkpointd.net.buffer import NetworkOutput
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify, start_time
+from checkpointd.util.spawn import module_command
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.messages import End, Invalidate
 from checkpointd.wire.sockets import Endpoint
@@ -41,12 +42,7 @@ OUTPUT_LIMIT = 1 << 20  # bytes that the engine buffers at most
 EXIT = {"x86_64": 60, "aarch64": 93}  # number of the system call that ends one thread
 KERNEL = "kernel"
 DEAD_TIMEOUT = "dead-timeout"  # a file in DIR; its content overrides nbd_device.DEAD_TIMEOUT
-PROGRAM = (
-    sys.executable,
-    "-Pc",
-    f"import sys; sys.path.append({str(Path(__file__).parents[3])!r}); "
-    "from tests.support.fakes.file_domain import main; sys.exit(main(sys.argv[1:]))",
-)
+PROGRAM = module_command("tests.support.fakes.file_domain")
 
 
 @dataclass
@@ -187,3 +183,7 @@ def main(arguments: Sequence[str]) -> int:
     return supervisor.main(
         arguments[1:], domain, RemoteDevices(domain.directory / KERNEL) if domain.has(KERNEL) else None
     )
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

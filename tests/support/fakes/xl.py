@@ -26,8 +26,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
-from checkpointd.util.errors import HypervisorError
+if __name__ != "__main__":  # the program needs neither, and they would triple its start time
+    from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
+    from checkpointd.util.errors import HypervisorError
 
 PAGE = 4096
 XTAB, BROKEN = 0xF, 0xD
@@ -152,7 +153,7 @@ def install(folder: Path) -> FakeDomains:
     """Create a host in `folder`, with its programs in `folder`/bin."""
     (folder / "bin").mkdir()
     program = folder / "bin" / "xl"
-    program.write_text(f'#!/bin/sh\nexec {sys.executable} {__file__} {folder} "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {sys.executable} -IS {__file__} {folder} "$@"\n')
     program.chmod(0o755)
     return FakeDomains(folder)
 

@@ -165,5 +165,9 @@ def dying_guest() -> Guest:
     return Guest(Replica(UUID, NR_PFNS, Budget(1 << 24)), seed=2)
 
 
-if __name__ == "__main__":
+def main() -> None:
     run_secondary(Path(sys.argv[1]))
+
+
+if __name__ == "__main__":
+    main()

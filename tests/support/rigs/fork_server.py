@@ -1,273 +1,317 @@
 """Starts checkpointd's processes by forking an interpreter that has loaded their modules.
 
-An interpreter needs 0.3 CPU seconds to start, and a run with a failover in COLO mode starts six. A fork takes a few
-milliseconds. The processes are otherwise real: each has its own pid, environment and descriptors, and can be killed.
-A process starts in the network, mount and PID namespaces of the one that requests it, or in those of a simulated host.
+An interpreter needs 0.3 CPU seconds to start, and a run with a failover in COLO mode starts six. While a server is
+active, subprocess.Popen passes each `module_command()` to it, and the forked process calls that module's main(). Any
+other command is executed as usual, so the prefix `env` gives a new interpreter.
+
+A server is a child of its client, and forks with CLONE_PARENT (clone(2)). So the new process is a real child of the
+client, which waits for it and signals it as usual. It has the command line, environment, descriptors, directory,
+namespaces, umask, limits and signal mask that it would have after exec. It also has its own server, for its children.
 """
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import fcntl
 import gc
 import importlib
+import inspect
 import json
 import os
+import pickle
 import pkgutil
-import select
+import resource
+import runpy
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache, partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from unittest.mock import patch
 
 from checkpointd.util import failpoints
+from checkpointd.util.proc import with_environment
 from checkpointd.util.spawn import module_command
+from tests.support import child_setup
+from tests.support.fakes.library import compile_library
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-PRELOADED = ("checkpointd.cli", "checkpointd.hypervisor.embedded", "checkpointd.primary", "checkpointd.secondary")
-MESSAGE_MAX = 1 << 17  # bytes
-DESCRIPTORS_MAX = 16  # of one process
-FIRST_SPARE_FD = 512  # above every descriptor that a process inherits
-_POPEN = subprocess.Popen
+MESSAGE_MAX = 1 << 17  # bytes of a request; the environment has a few KiB
+DESCRIPTORS_MAX = 32  # of a request; the secondary VM, which has the most, needs half
+NAMESPACES = ("pid", "net", "mnt")
+LIMITS = (resource.RLIMIT_AS, resource.RLIMIT_FSIZE, resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE)
+MODULE_VARIABLE = "FORKED_MODULE"  # in /proc/PID/environ; it identifies a process that has changed its title
+
+_INTERPRETER = list(module_command("")[:-1])
+_FORK_EXEC = subprocess._fork_exec  # type: ignore[attr-defined]
+_namespaces_of = ContextVar("namespaces_of", default="thread-self")  # a directory in /proc
 
 
-def _connect(address: str) -> socket.socket:
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    connection.connect(address)
-    return connection
+class _Call(NamedTuple):
+    """The first arguments of subprocess._fork_exec(), in Python 3.11 to 3.14. A descriptor of -1 is not redirected."""
+
+    args: list[str | Path]
+    executables: tuple[bytes, ...]
+    close_fds: bool
+    keep: tuple[int, ...]
+    cwd: str | Path | None
+    env: list[bytes] | None
+    stdin: int
+    parent_stdin: int
+    parent_stdout: int
+    stdout: int
+    parent_stderr: int
+    stderr: int
+    parent_error_pipe: int
+    error_pipe: int
+    restore_signals: bool
+    new_session: bool
+    process_group: int
+    gid: int | None
+    groups: list[int] | None
+    uid: int | None
+    umask: int
+    preexec: Callable[[], object] | None
 
 
-class ForkedProcess:
-    """The part of subprocess.Popen that checkpointd uses, for a child of the fork server."""
+class Request(NamedTuple):
+    """A process to start. The attached descriptors are the reply pipe, the NAMESPACES, and one for each of `fds`."""
 
-    def __init__(
-        self,
-        address: str,
-        command: Sequence[str],
-        env: Mapping[str, str],
-        fds: Mapping[int, int],
-        host: int | None = None,
-    ) -> None:
-        """`fds`: this process's descriptor for each of the child's. `host`: see ForkServer.start()."""
-        self.args = command
-        self.returncode: int | None = None
-        self._lock = threading.Lock()
-        self._connection = _connect(address)
-        request = {"argv": command[len(module_command("")) - 1 :], "env": dict(env), "fds": list(fds), "host": host}
-        socket.send_fds(self._connection, [json.dumps(request).encode()], list(fds.values()))
-        self.pid = int(self._connection.recv(MESSAGE_MAX))
-
-    def _collect(self, timeout: float | None) -> int | None:
-        if not self._lock.acquire(timeout=-1 if timeout is None else timeout):
-            return self.returncode
-        try:
-            if self.returncode is None and select.select([self._connection], [], [], timeout)[0]:
-                with self._connection:
-                    self.returncode = int(self._connection.recv(MESSAGE_MAX))
-            return self.returncode
-        finally:
-            self._lock.release()
-
-    def poll(self) -> int | None:
-        return self._collect(0)
-
-    def wait(self, timeout: float | None = None) -> int:
-        if (code := self._collect(timeout)) is None:
-            raise subprocess.TimeoutExpired(self.args, timeout or 0)
-        return code
-
-    def send_signal(self, number: int) -> None:
-        if self.pid and self.poll() is None:
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, number)
-
-    def terminate(self) -> None:
-        self.send_signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        self.send_signal(signal.SIGKILL)
+    argv: list[str]
+    environment: list[bytes]  # NAME=VALUE
+    fds: list[int]
+    directory: str
+    new_session: bool
+    process_group: int  # -1: the client's
+    umask: int
+    limits: dict[int, tuple[int, int]]
+    blocked_signals: set[int]
 
 
 @contextmanager
-def _forking(address: str) -> Iterator[None]:
-    """Let subprocess.Popen fork checkpointd's modules, unless it needs a pipe. The check that an interpreter can start
-    is skipped.
+def forking(constants: Mapping[str, float] = {}, setup: Sequence[Callable[[], None]] = ()) -> Iterator[None]:
+    """Run a server for the processes that this process starts in the `with` block. They may outlive it.
+
+    `constants`: other values for the product's constants, by qualified name. `setup`: module-level functions that the
+    server calls once.
     """
-
-    def popen(command: Sequence[str], **options: Any) -> Any:
-        stdout: IO[bytes] | int | None = options.get("stdout")
-        if tuple(command[:3]) != module_command("")[:3] or subprocess.PIPE in (stdout, options.get("stderr")):
-            return _POPEN(command, **options)
-        with open(os.devnull, "r+b") as null:
-            output = (null if stdout is None or isinstance(stdout, int) else stdout).fileno()
-            fds = {0: null.fileno(), 1: output, 2: output, **{fd: fd for fd in options.get("pass_fds", ())}}
-            return ForkedProcess(address, command, options.get("env", os.environ), fds)
-
-    with (
-        patch("subprocess.Popen", popen),
-        patch("checkpointd.hypervisor.embedded.incoming.check_can_start", _no_problem),
-    ):
-        yield
-
-
-def _no_problem(_: object) -> None:
-    return None
-
-
-class ForkServer:
-    """A fork server. It exits at close() or with this process, and kills its remaining children."""
-
-    def __init__(self, constants: Mapping[str, float], setup: Sequence[Callable[[], None]] = ()) -> None:
-        """`constants`: other values for constants of the preloaded modules, by qualified name. `setup`: module-level
-        functions that the server calls once.
-        """
-        # A path, because an abstract address is unreachable from another network namespace.
-        self._address = f"{tempfile.gettempdir()}/fork-server-{os.urandom(8).hex()}"
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-            listener.bind(self._address)
-            os.chmod(self._address, 0o600)
-            listener.listen()
-            names = (f"{function.__module__}:{function.__name__}" for function in setup)
-            command = module_command(__name__, self._address, str(listener.fileno()), json.dumps(constants), *names)
-            self._process = _POPEN(command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()])
-
-    def start(self, host: int, arguments: Sequence[str], env: Mapping[str, str], output: IO[bytes]) -> ForkedProcess:
-        """Run `checkpointd ARGUMENTS` in the namespaces of the process `host`. If that has exited, the result has the
-        pid 0 and counts as killed.
-        """
-        with open(os.devnull, "rb") as null:
-            fds = {0: null.fileno(), 1: output.fileno(), 2: output.fileno()}
-            return ForkedProcess(self._address, module_command("checkpointd.cli.main", *arguments), env, fds, host)
-
-    @contextmanager
-    def forking(self) -> Iterator[None]:
-        """Fork the processes that this process starts in the `with` block, and those that they start."""
-        with _forking(self._address):
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with theirs:
+        names = (f"{function.__module__}:{function.__name__}" for function in setup)
+        command = module_command(__name__, str(theirs.fileno()), json.dumps(constants), *names)
+        server = subprocess.Popen(("env", *command), stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
+    try:
+        with ours, patch("subprocess._fork_exec", partial(_fork_exec, ours, os.getpid())):
             yield
-
-    def children(self) -> dict[int, str]:
-        """Return the module and arguments of each running child, by pid."""
-        with _connect(self._address) as connection:
-            connection.send(b"{}")
-            return {int(pid): command for pid, command in json.loads(connection.recv(MESSAGE_MAX)).items()}
-
-    def close(self) -> None:
-        self._process.communicate()
+    finally:
+        server.kill()
+        server.wait()
 
 
-def _enter(namespace: IO[bytes]) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-        raise OSError(ctypes.get_errno(), "setns")
+@contextmanager
+def in_namespaces_of(pid: int) -> Iterator[None]:
+    """Start this thread's forked processes in the NAMESPACES of `pid`. Popen raises OSError if that has exited."""
+    token = _namespaces_of.set(str(pid))
+    try:
+        yield
+    finally:
+        _namespaces_of.reset(token)
 
 
-def _fork_beside(other: int) -> int:
-    """Fork into the namespaces of the process `other`. Raises OSError if that has exited."""
-    if os.path.samefile(f"/proc/{other}/ns/pid", "/proc/self/ns/pid"):
-        return os.fork()
-    with open(f"/proc/{other}/ns/net", "rb") as network, open(f"/proc/{other}/ns/mnt", "rb") as mounts:
-        pid = -1
-        with open(f"/proc/{other}/ns/pid", "rb") as processes:
-            _enter(processes)  # affects only children
-        try:
-            pid = os.fork()
-        finally:
-            if pid:
-                with open("/proc/self/ns/pid", "rb") as processes:
-                    _enter(processes)
-        if not pid:
-            _enter(network)
-            _enter(mounts)
-        return pid
+def running(module: str) -> set[int]:
+    """Return the pids of all forked processes on this machine that run `module`."""
+    return set(with_environment(f"{MODULE_VARIABLE}={module}"))
 
 
-def _inner_pid(pid: int) -> int:
-    """Return the pid of a child in its own PID namespace."""
-    return int(Path(f"/proc/{pid}/status").read_bytes().partition(b"NSpid:")[2].splitlines()[0].split()[-1])
+def _fork_exec(server: socket.socket, client: int, *arguments: Any) -> int:
+    """Replaces subprocess._fork_exec() in the process `client`. Returns the new pid."""
+    call = _Call(*arguments[: len(_Call._fields)])
+    unsupported = any(each is not None for each in (call.uid, call.gid, call.groups, call.preexec))
+    if call.args[: len(_INTERPRETER)] != _INTERPRETER or unsupported or os.getpid() != client:
+        return int(_FORK_EXEC(*arguments))
+
+    fds = {number: number if fd < 0 else fd for number, fd in enumerate((call.stdin, call.stdout, call.stderr))}
+    fds |= {fd: fd for fd in call.keep if fd != call.error_pipe}
+    umask = int(Path("/proc/self/status").read_bytes().partition(b"Umask:")[2].split()[0], 8)
+    request = Request(
+        argv=[os.fsdecode(word) for word in call.args],
+        environment=[b"=".join(item) for item in os.environb.copy().items()] if call.env is None else call.env,
+        fds=list(fds),
+        directory=os.path.realpath(call.cwd or ".", strict=True),
+        new_session=call.new_session,
+        process_group=call.process_group,
+        umask=umask if call.umask < 0 else call.umask,
+        limits={kind: resource.getrlimit(kind) for kind in LIMITS},
+        blocked_signals=signal.pthread_sigmask(signal.SIG_BLOCK, ()),
+    )
+    reading, writing = os.pipe()
+    with open(reading, "rb") as reply:
+        with ExitStack() as stack:
+            stack.callback(os.close, writing)
+            paths = [f"/proc/{_namespaces_of.get()}/ns/{name}" for name in NAMESPACES]
+            namespaces = [stack.enter_context(open(path, "rb")).fileno() for path in paths]
+            socket.send_fds(server, [pickle.dumps(tuple(request))], [writing, *namespaces, *fds.values()])
+        text = reply.read()  # ends when the new process has applied the request
+    if not text:
+        raise ChildProcessError("the fork server has exited")
+    return _checked(int(text))
 
 
-def _serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """Serve requests until standard input ends. Returns only in a child, with its request and descriptors."""
-    children: dict[int, tuple[int, str, socket.socket]] = {}  # by pidfd
-    while 0 not in (ready := select.select([0, listener.fileno(), *children], [], [])[0]):
-        for pidfd in children.keys() & ready:
-            pid, _, connection = children.pop(pidfd)
-            os.close(pidfd)
-            with connection, suppress(OSError):  # its parent may have been killed
-                connection.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
-        if listener.fileno() not in ready:
-            continue
-        connection, _ = listener.accept()
-        data, fds, _, _ = socket.recv_fds(connection, MESSAGE_MAX, DESCRIPTORS_MAX)
-        if not (request := json.loads(data or "{}")):
-            with connection, suppress(OSError):
-                connection.send(json.dumps({pid: command for pid, command, _ in children.values()}).encode())
-            continue
-        requester = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)  # the first field is the pid
-        try:
-            pid = _fork_beside(requester if request["host"] is None else request["host"])
-        except OSError:
-            pid = -1
-        if pid == 0:
-            for each in (listener, connection, *(child[2] for child in children.values())):
-                each.close()
-            for pidfd in children:
-                os.close(pidfd)
-            return request, fds
-        for fd in fds:
+# -------------------------------------------------------------------- the server
+
+
+@cache
+def _library() -> ctypes.PyDLL:
+    with tempfile.TemporaryDirectory() as directory:
+        path = compile_library(Path(directory, "fork_server.so"), [Path(__file__).with_suffix(".c")])
+        return ctypes.PyDLL(str(path))  # keeps the interpreter's lock, as os.fork() does
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        raise OSError(-result, f"fork server: {os.strerror(-result)}")
+    return result
+
+
+def _is_own(name: str, namespace: int) -> bool:
+    return os.path.samestat(os.fstat(namespace), os.stat(f"/proc/self/ns/{name}"))
+
+
+def _fork_sibling(pid_namespace: int) -> int:
+    """Return 0 in the new process, and its pid or -errno in the server."""
+    foreign = not _is_own("pid", pid_namespace)
+    if foreign:
+        _checked(_library().enter_namespace(pid_namespace))  # affects only new processes
+    ctypes.pythonapi.PyOS_BeforeFork()
+    pid: int = _library().fork_sibling()
+    (ctypes.pythonapi.PyOS_AfterFork_Parent if pid else ctypes.pythonapi.PyOS_AfterFork_Child)()
+    if pid and foreign:
+        with open("/proc/self/ns/pid", "rb") as own:
+            _checked(_library().enter_namespace(own.fileno()))
+    return pid
+
+
+def _serve(client: socket.socket) -> tuple[Request, socket.socket]:
+    """Serve requests, and exit with the client. Returns only in a new process, with its request and its own server."""
+    while True:
+        data, received, _, _ = socket.recv_fds(client, MESSAGE_MAX, DESCRIPTORS_MAX)
+        if not data:
+            os._exit(0)
+        request = Request(*pickle.loads(data))
+        reply, pid_namespace, network, mounts, *fds = received
+        if pid := _fork_sibling(pid_namespace):
+            with suppress(BrokenPipeError):  # the client has been killed
+                os.write(reply, b"%d" % pid)
+        else:
+            client.close()
+            _join(request, network, mounts)
+            # Before the rest of the request applies, so that the next server has none of the process's resources.
+            server, client = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            if os.fork():
+                client.close()
+                _set_arguments(request)
+                return request, _move_descriptors(dict(zip(request.fds, fds, strict=True)), received, server)
+            server.close()
+        for fd in received:
             os.close(fd)
-        if pid < 0:
-            with connection, suppress(OSError):
-                connection.send(b"0")
-                connection.send(b"%d" % -signal.SIGKILL)
-            continue
-        children[os.pidfd_open(pid)] = pid, " ".join(request["argv"]), connection
-        with suppress(OSError):
-            connection.send(b"%d" % (_inner_pid(pid) if request["host"] is None else pid))
-    for pid, _, _ in children.values():
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-    os.unlink(listener.getsockname())
-    sys.exit(0)
 
 
-def preload(*packages: str) -> None:
-    for package in packages:
-        for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
-            if ".csrc" not in module.name:
-                importlib.import_module(module.name)
+def _join(request: Request, network: int, mounts: int) -> None:
+    """Enter the namespaces, session and process group of the request."""
+    for name, namespace in (("net", network), ("mnt", mounts)):
+        if not _is_own(name, namespace):
+            _checked(_library().enter_namespace(namespace))
+    if request.new_session:
+        os.setsid()
+    if request.process_group >= 0:
+        os.setpgid(0, request.process_group)
 
 
-def main(address: str, listener: str, constants: str, *setup: str) -> int:
-    preload(*PRELOADED)
+def _set_arguments(request: Request) -> None:
+    """Set the command line and the environment that other processes read in /proc."""
+    arguments = b"".join(os.fsencode(word) + b"\0" for word in request.argv)
+    module = f"{MODULE_VARIABLE}={request.argv[len(_INTERPRETER)]}".encode()
+    text = arguments + b"".join(item + b"\0" for item in (*request.environment, module))
+    from_fourth = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[1:]
+    fields = [0, 0, 0, 0, *map(int, from_fourth)]
+    _checked(_library().set_arguments(text, len(arguments), len(text), (ctypes.c_uint64 * len(fields))(*fields)))
+
+
+def _move_descriptors(wanted: Mapping[int, int], received: Sequence[int], server: socket.socket) -> socket.socket:
+    """Move each value of `wanted` to its key, and close `received`. Return `server`, moved to an unused number."""
+    above = max(wanted) + 1
+    spares = {number: fcntl.fcntl(fd, fcntl.F_DUPFD, above) for number, fd in wanted.items()}
+    with server:
+        moved = socket.socket(fileno=fcntl.fcntl(server, fcntl.F_DUPFD_CLOEXEC, above))
+    for fd in received:
+        os.close(fd)
+    for number, spare in spares.items():
+        os.dup2(spare, number)
+        os.close(spare)
+    return moved
+
+
+def _run(request: Request) -> int:
+    """Do what exec and the start of an interpreter would do, and return the result of the module's main()."""
+    os.chdir(request.directory)
+    os.umask(request.umask)
+    for kind, limit in request.limits.items():
+        resource.setrlimit(kind, limit)
+    os.environb.clear()
+    os.environb.update(item.partition(b"=")[::2] for item in request.environment)
+    sys.orig_argv, sys.argv = request.argv, request.argv[len(_INTERPRETER) :]
+    by_line = os.isatty(1) or "PYTHONUNBUFFERED" in os.environ
+    for fd, name in enumerate(("stdin", "stdout", "stderr")):
+        buffering = 1 if by_line or name == "stderr" else -1
+        stream = os.fdopen(fd, "w" if fd else "r", buffering, errors=getattr(sys, name).errors, closefd=False)
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+    signal.pthread_sigmask(signal.SIG_SETMASK, request.blocked_signals)
+
+    failpoints.arm(os.environ.get(failpoints.ENVIRONMENT, ""))
+    child_setup.prepare()
+    for directory in filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)):
+        if (path := Path(directory, "sitecustomize.py")).exists():  # runs after the product's imports, not before
+            runpy.run_path(str(path))
+    entry = importlib.import_module(sys.argv[0]).main
+    return int((entry(sys.argv[1:]) if inspect.signature(entry).parameters else entry()) or 0)
+
+
+def _exit(code: int) -> NoReturn:
+    """Exit as an interpreter does, but free no objects. That would copy most of the server's pages."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):  # broken or closed
+            stream.flush()
+    os._exit(code)
+
+
+def main(client: str, constants: str, *setup: str) -> NoReturn:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a signal to the process group is for the client
+    for module in pkgutil.walk_packages(importlib.import_module("checkpointd").__path__, "checkpointd."):
+        if ".csrc" not in module.name:
+            importlib.import_module(module.name)
     for name, value in json.loads(constants).items():
         patch(name, value).start()
     for name in setup:
         pkgutil.resolve_name(name)()
+    _library()
     gc.freeze()  # so that a child's collections copy no pages
-    request, received = _serve(socket.socket(fileno=int(listener)))
 
-    spares = [fcntl.fcntl(fd, fcntl.F_DUPFD, FIRST_SPARE_FD) for fd in received]
-    for fd in received:
-        os.close(fd)
-    for spare, fd in zip(spares, request["fds"], strict=True):
-        os.dup2(spare, fd)
-        os.close(spare)
-    os.environ.clear()
-    os.environ.update(request["env"])
-    failpoints.arm(os.environ.get(failpoints.ENVIRONMENT, ""))
-    name, *arguments = request["argv"]
-    sys.argv = [name, *arguments]
-    with _forking(address):
-        return int(sys.modules[name].main(arguments))
+    request, server = _serve(socket.socket(fileno=int(client)))
+    subprocess._fork_exec = partial(_fork_exec, server, os.getpid())  # type: ignore[attr-defined]
+    _exit(_run(request))
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    main(*sys.argv[1:])

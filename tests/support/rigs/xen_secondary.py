@@ -127,6 +127,10 @@ class XenSecondary:
         self.context.term()
 
 
-if __name__ == "__main__":
+def main() -> None:
     secondary = XenSecondary(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
     secondary.service.run()
+
+
+if __name__ == "__main__":
+    main()

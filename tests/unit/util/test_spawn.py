@@ -14,6 +14,6 @@ def test_module_command_ignores_current_directory(tmp_path: Path) -> None:
     (tmp_path / "argparse.py").write_text(untrusted, encoding="utf-8")
     (tmp_path / "checkpointd").mkdir()
     (tmp_path / "checkpointd" / "__init__.py").write_text(untrusted, encoding="utf-8")
-    command = module_command("checkpointd.cli.main", "--version")
+    command = ("env", *module_command("checkpointd.cli.main", "--version"))  # bypasses the fork server
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == (f"checkpointd {__version__}\n", "")

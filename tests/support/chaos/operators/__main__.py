@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.support.chaos.operators.campaign import Campaign
 from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.chaos.operators.storage import CONFIGURATIONS, StorageCampaign
+from tests.support.rigs.fork_server import forking
 
 
 def main() -> int:
@@ -30,8 +31,9 @@ def main() -> int:
             storage = StorageCampaign(options.directory, options.configuration, options.seed, log, plant=options.plant)
             result = storage.run(options.storage)
         else:
-            campaign = Campaign(options.directory, options.seed, log)
-            result = campaign.run(options.minutes * 60, options.bursts).document()
+            with forking():
+                campaign = Campaign(options.directory, options.seed, log)
+                result = campaign.run(options.minutes * 60, options.bursts).document()
     sys.stdout.write(json.dumps(result) + "\n")
     return 0
 

@@ -15,14 +15,13 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.support.chaos.operators.machines import Machine
-    from tests.support.rigs.fork_server import ForkServer
 
 ETCD_ADDRESS = "10.77.0.100"
 
 
 class ClusterSite(Site):
-    def __init__(self, directory: Path, log: Callable[[str], None], mode: str, forks: ForkServer) -> None:
-        super().__init__(directory, log, mode, forks)
+    def __init__(self, directory: Path, log: Callable[[str], None], mode: str) -> None:
+        super().__init__(directory, log, mode)
         run("ip", "addr", "add", f"{ETCD_ADDRESS}/24", "dev", BRIDGE)
         run("ip", "link", "set", BRIDGE, "address", "02:00:00:00:00:fe")  # otherwise it changes with its ports
         run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))

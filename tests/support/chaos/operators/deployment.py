@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.support.chaos.operators.machines import Program
-    from tests.support.rigs.fork_server import ForkServer
 
 HOSTS = "ab"
 SECONDARY = "secondary"
@@ -99,12 +98,10 @@ class Guest:
 class Deployment(Closing):
     """Two hosts, each the secondary of the other, and some guests."""
 
-    def __init__(
-        self, directory: Path, guests: int, seed: int, log: Callable[[str], None], forks: ForkServer | None = None
-    ) -> None:
+    def __init__(self, directory: Path, guests: int, seed: int, log: Callable[[str], None]) -> None:
         self.log = log
         self.lock = threading.RLock()  # protects the guests' Copies, which the power switch's threads also update
-        self.machines = [Machine(name, number, directory, forks=forks) for number, name in enumerate(HOSTS, 1)]
+        self.machines = [Machine(name, number, directory) for number, name in enumerate(HOSTS, 1)]
         self.guests = [Guest(number) for number in range(guests)]
         self._secondary_since: dict[str, float] = {}
         self.failovers = 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +14,6 @@ from checkpointd.daemon.units import SECOND
 from checkpointd.ha import containment
 from checkpointd.util import failpoints
 from tests.support.processes import until
-from tests.support.rigs.fork_server import preload
 
 if TYPE_CHECKING:
     import argparse
@@ -34,9 +32,7 @@ CONSTANTS = {
 
 
 def prepare() -> None:
-    """Load the remaining modules, and apply NEXT_PRIMARY, which also reaches a primary that an agent starts."""
-    preload("checkpointd.admin", "checkpointd.cluster", "checkpointd.daemon", "checkpointd.ha", "checkpointd.preflight")
-    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    """Apply NEXT_PRIMARY, which also reaches a primary that an agent starts."""
     original, file = primary.run, Path("/run", NEXT_PRIMARY)
 
     def run(args: argparse.Namespace) -> int:

@@ -1,6 +1,7 @@
 """Hosts as namespaces. Each has a separate network, processes and directories, and two network links.
 
 Run this module inside private namespaces (see BOX), because it creates the outer ends of the links there.
+A fork server must be active: it starts the hosts' programs.
 """
 
 from __future__ import annotations
@@ -23,14 +24,15 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.demo.rig import Daemon
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.spawn import module_command
 from tests.support import ROOT
 from tests.support.lab import requirements
 from tests.support.processes import TIMEOUT, state_of, until
+from tests.support.rigs.fork_server import in_namespaces_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tests.support.rigs.fork_server import ForkServer
 
 PROGRAM = Path(sys.executable).with_name("checkpointd")
 # Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.
@@ -103,12 +105,7 @@ class Program:
         self.name = name
         self.daemon = daemon
         self.host = host
-        if host.forks:
-            self._outer, self.pid = 0, daemon.process.pid
-            return
-        self._outer = daemon.process.pid  # of nsenter, which waits for the command
-        until(lambda: children(self._outer) or daemon.process.poll() is not None, f"{daemon.name} to start")
-        self.pid = next(iter(children(self._outer)), 0)
+        self.pid = daemon.process.pid
 
     @property
     def code(self) -> int | None:
@@ -117,17 +114,7 @@ class Program:
 
     def signal(self, number: int) -> None:
         """Signal the command, if it still runs."""
-        if self.code is None and self.pid:
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, number)
-                if number == signal.SIGCONT:
-                    self.continue_nsenter()
-
-    def continue_nsenter(self) -> None:
-        """Continue nsenter, which stops together with its command and must reap it."""
-        if self._outer and self.code is None:
-            with suppress(ProcessLookupError):
-                os.kill(self._outer, signal.SIGCONT)
+        self.daemon.process.send_signal(number)
 
     def state(self) -> str:
         """Return the last state that the daemon has reported."""
@@ -148,10 +135,8 @@ class Program:
 class Machine(Closing):
     """A host. Only its state (`directory`/state) and its guests' volumes (`directory`/volumes) survive a power cut."""
 
-    def __init__(
-        self, name: str, number: int, directory: Path, *, disk: str = DISK, forks: ForkServer | None = None
-    ) -> None:
-        """`disk`: the size of its state file system. `forks` starts its programs; None: each is a new interpreter."""
+    def __init__(self, name: str, number: int, directory: Path, *, disk: str = DISK) -> None:
+        """`disk`: the size of its state file system."""
         self.name = name
         self.number = number
         self.directory = directory / name
@@ -160,7 +145,6 @@ class Machine(Closing):
         self.boot_id = ""
         self.boots = 0
         self.programs: list[Program] = []
-        self.forks = forks
         self._started = 0
         self._power: subprocess.Popen[bytes] | None = None
         self._init = 0
@@ -230,7 +214,7 @@ class Machine(Closing):
     def _is_off(self) -> bool:
         """Return whether its init process has exited, which is the last to do so."""
         for program in list(self.programs):
-            program.continue_nsenter()
+            program.daemon.process.poll()  # init exits only after they have been reaped
         return is_gone(self._init)
 
     def _clean_up(self) -> None:
@@ -265,13 +249,15 @@ class Machine(Closing):
         mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
         mine["CHECKPOINTD_DISK_JOURNAL"] = JOURNAL
         mine |= {"NOTIFY_SOCKET": str(address), "PYTHONUNBUFFERED": "1"}
-        process: Any
-        with log.open("wb") as output:
-            if self.forks:
-                process = self.forks.start(self._init, arguments, mine, output)
-            else:
-                command = ["nsenter", "-t", str(self._init), "-n", "-m", "-p", str(PROGRAM), *arguments]
-                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=mine)
+        command = module_command("checkpointd.cli.main", *arguments)
+        with log.open("wb") as output, in_namespaces_of(self._init):
+            try:
+                process = subprocess.Popen(
+                    command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=mine, cwd="/"
+                )
+            except OSError:
+                until(self._is_off, f"the power-off of {self.name}, on which a process cannot start")
+                process = subprocess.Popen(["sh", "-c", "kill -KILL $$"])
         program = Program(name, Daemon(f"{name}@{self.name}", process, log, notify), self)
         self.programs.append(program)
         return program
@@ -318,17 +304,11 @@ class Machine(Closing):
         """Signal a process of this host by its outer PID."""
         with suppress(ProcessLookupError):
             os.kill(pid, number)
-        for program in self.programs:
-            if program.pid == pid:
-                program.signal(number)
 
     def signal_all(self, number: int) -> None:
         for pid, _ in list(self.pids()):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
-        if number == signal.SIGCONT:
-            for program in self.programs:
-                program.signal(number)
 
     def secondary_states(self) -> dict[str, str]:
         """Return the secondary's state for each guest by UUID, or {} if no secondary responds."""

@@ -25,7 +25,8 @@ from tests.support.chaos.operators.deployment import Deployment, Guest
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.chaos.operators.machines import is_gone, run
-from tests.support.processes import until
+from tests.support.processes import command_line, until
+from tests.support.rigs.fork_server import running
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
 
     from tests.support.chaos.operators.deployment import GuestProcess
     from tests.support.chaos.operators.machines import Machine, Program
-    from tests.support.rigs.fork_server import ForkServer
 
 # Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
 # while the number of whole MiB stays the same, so the disk grows in small steps up to DISK_MAX.
@@ -50,7 +50,8 @@ REPAIR_STEPS = 16  # the longest repair has about six; each step waits for its e
 REBOOT_AT = 5  # the step of a repair that reboots a host whose files were changed under its daemons
 PROMOTING = ("standby", "probing", "fencing", "peer-lost", "claiming", "claimed", "promoting")
 WITH_REPLICA = (*PROMOTING, "syncing", "engine-lost", "failed")  # the states with a replica of memory, or a part of one
-PRIMARY, SECONDARY, SECONDARY_VM = "main primary", "main secondary", "secondary_host"  # in their command lines
+PRIMARY, SECONDARY = "main primary", "main secondary"  # in their command lines
+SECONDARY_VM = "checkpointd.hypervisor.embedded.secondary_host"  # its module
 DIVERGE = "random"  # a request to which the two VMs reply differently
 KEY = re.compile(rb"write-(\d+)\0")
 
@@ -135,9 +136,9 @@ class Client:
 class Site(Deployment, ABC):
     """The two hosts with one guest. Methods raise ViolationError."""
 
-    def __init__(self, directory: Path, log: Callable[[str], None], mode: str, forks: ForkServer) -> None:
-        super().__init__(directory, 0, 0, log, forks)
-        self.mode, self._forks = mode, forks
+    def __init__(self, directory: Path, log: Callable[[str], None], mode: str) -> None:
+        super().__init__(directory, 0, 0, log)
+        self.mode = mode
         for host in self.machines:
             run("mount", "-o", f"remount,size={STATE_SIZE}", str(host.state_dir))
         self.guest = Guest(0)
@@ -266,8 +267,8 @@ class Site(Deployment, ABC):
 
     def pids(self, host: Machine, command: str) -> list[int]:
         """Return a host's PRIMARY, SECONDARY or SECONDARY_VM processes, also those that a daemon has started."""
-        commands = self._forks.children()
-        return [pid for pid, _ in host.pids() if command in commands.get(pid, "")]
+        by_module = running(command)
+        return [pid for pid, _ in host.pids() if pid in by_module or command in command_line(pid)]
 
     def end(self, host: Machine, command: str, number: int = signal.SIGTERM) -> bool:
         """Signal pids(), wait for their exit, and return whether there were any. A daemon that waits for its peer keeps

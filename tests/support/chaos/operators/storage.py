@@ -14,7 +14,7 @@ import shutil
 import signal
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -42,7 +42,7 @@ from tests.support.chaos.operators.site import (
     wait,
 )
 from tests.support.processes import state_of
-from tests.support.rigs.fork_server import ForkServer
+from tests.support.rigs.fork_server import forking
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -91,9 +91,10 @@ class StorageCampaign:
         self._backups = directory / "backups"
         self._counts: Counter[str] = Counter()
         setup = [instrumentation.prepare, *[instrumentation.plant_bug] * plant]
-        self._forks = ForkServer(instrumentation.CONSTANTS, setup)
+        self._forks = ExitStack()
+        self._forks.enter_context(forking(instrumentation.CONSTANTS, setup))
         kind, mode = configuration.split("-")
-        self.site = site = (PairSite if kind == "pair" else ClusterSite)(directory, self._log, mode, self._forks)
+        self.site = site = (PairSite if kind == "pair" else ClusterSite)(directory, self._log, mode)
         self._routine: Operations = {
             "cold-start the guest": (8, self._cold_start),
             "shut the guest down": (6, self._shut_down),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +19,7 @@ from checkpointd.hypervisor.xen.restore.receiver import DomainEntry, XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
+from checkpointd.util.spawn import module_command
 from tests.support import ROOT
 from tests.support.fakes import xl_guest
 from tests.support.fakes.xl import FakeDomains
@@ -46,7 +46,7 @@ EPOCH = 3  # the epoch that is promoted
 def die(xen: FakeDomains, point: str) -> None:
     """Run a secondary process that is killed at this failpoint."""
     done = subprocess.run(
-        (sys.executable, xl_guest.__file__, str(xen.folder)),
+        module_command(xl_guest.__name__, str(xen.folder)),
         env={**os.environ, "CHECKPOINTD_FAULTS": f"{point}=kill", "PYTHONPATH": str(ROOT)},
         timeout=60,
         check=False,
