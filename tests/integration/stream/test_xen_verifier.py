@@ -1,14 +1,12 @@
 """Differential tests against Xen's verify-stream-v2: it accepts our streams, and we reject what it rejects.
 
-The verifier comes from Debian's package of Xen's tools, unpacked into .state/ and never installed: it
-is pure Python and needs no Xen. Where the package cannot be downloaded these tests are skipped.
+The verifier is pure Python and needs no Xen. deploy/setup unpacks it from Debian's package of Xen's tools.
 """
 
 from __future__ import annotations
 
 import os
 import random
-import shutil
 import struct
 import subprocess
 import sys
@@ -26,9 +24,7 @@ from checkpointd.stream.verify import Shape, VerifyReport, verify
 from tests.fuzz import fuzz_stream as fuzz
 from tests.support import ROOT
 
-CACHE = ROOT / ".state" / "xen-verifier"
-PACKAGES = ("xen-utils-4.20", "xen-utils-4.17")  # Debian 13, Debian 12
-DOWNLOAD_SECONDS = 120  # 1.4 MB; a slower mirror counts as unavailable
+UNPACKED = ROOT / ".state" / "xen-utils"
 MUTANTS = 1000
 
 # Runs the script's own read_stream() on each line "FORMAT PATH" of standard input, in one process:
@@ -49,37 +45,6 @@ for line in sys.stdin:
 
 SAMPLES = fuzz.samples()
 XTAB = 0xF << 60
-
-
-def unpacked(package: str) -> str | None:
-    """Download and unpack a package into the cache, once. Return the error if that fails."""
-    target = CACHE / package
-    if target.is_dir():
-        return None
-    staging = CACHE / f"{package}.{os.getpid()}"
-    staging.mkdir(parents=True, exist_ok=True)
-    try:
-        # As root apt would hand the download to a user who may not write here.
-        subprocess.run(
-            ["apt-get", "-q", "-o", "APT::Sandbox::User=root", "download", package],
-            cwd=staging,
-            check=True,
-            capture_output=True,
-            text=True,
-            timeout=DOWNLOAD_SECONDS,
-        )
-        (archive,) = staging.glob("*.deb")
-        tree = staging / "tree"
-        unpack = ["dpkg-deb", "-x", str(archive), str(tree)]
-        subprocess.run(unpack, check=True, capture_output=True, text=True)
-        tree.rename(target)
-    except subprocess.CalledProcessError as error:
-        return f"{package}: {(error.stderr.strip() or str(error)).splitlines()[-1]}"
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return None if target.exists() else f"{package}: {error}"  # another worker may have been faster
-    finally:
-        shutil.rmtree(staging)
-    return None
 
 
 class XenVerifier:
@@ -114,13 +79,9 @@ class XenVerifier:
 
 @pytest.fixture(scope="module")
 def xen() -> XenVerifier:
-    reasons = []
-    for package in PACKAGES:
-        reason = unpacked(package)
-        if reason is None:
-            return XenVerifier(CACHE / package)
-        reasons.append(reason)
-    pytest.skip(f"Xen's verifier is unavailable: {'; '.join(reasons)}")
+    if not UNPACKED.is_dir():
+        pytest.skip("needs Xen's verifier: run deploy/setup --test")
+    return XenVerifier(UNPACKED)
 
 
 def form_of(stream: bytes) -> str:

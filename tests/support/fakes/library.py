@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import os
 import runpy
 import shutil
 import subprocess
@@ -30,7 +31,8 @@ def compile_library(library: Path, sources: Iterable[Path], *includes: Path) -> 
     """
     sources, places = list(sources), (*includes, CSRC, XEN)
     compiler = sysconfig.get_config_var("CC").split()[0]
-    command = [compiler, *FLAGS, *(f"-I{place}" for place in places), *map(str, sources)]
+    flags = [*FLAGS, *os.environ.get("CFLAGS", "").split()]
+    command = [compiler, *flags, *(f"-I{place}" for place in places), *map(str, sources)]
     digest = hashlib.sha256("\0".join(command).encode())
     for path in sorted({*sources, *(found for place in places for found in place.glob("*.[ch]"))}):
         digest.update(path.read_bytes())

@@ -109,7 +109,7 @@ def bench(place: Place, arguments: argparse.Namespace) -> int:
     """Run the benchmark in the checkout's virtual environment, because it needs checkpointd and matplotlib."""
     environment = {**os.environ, ENVIRONMENT: str(place.path)}
     command = [str(ROOT / ".venv/bin/python"), "-P", "-m", "tests.bench.real_guest", *arguments.rest]
-    failed = subprocess.run([ROOT / "deploy/setup"], check=False).returncode
+    failed = subprocess.run([ROOT / "deploy/setup", "--bench"], check=False).returncode
     return failed or subprocess.run(command, env=environment, check=False).returncode
 
 

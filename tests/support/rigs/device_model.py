@@ -34,7 +34,7 @@ def ide_disk(volume: str) -> tuple[str, ...]:
 
 def missing() -> str:
     """Return the reason to skip tests that need a device model, or "" if it is installed."""
-    return "" if PROGRAM.exists() else "no device model here: apt install qemu-system-xen"
+    return "" if PROGRAM.exists() else "needs qemu-system-xen: run deploy/setup --all"
 
 
 class DeviceModel:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
-import os
-import platform
 import shutil
 import subprocess
 import time
@@ -15,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
+
+import pytest
 
 from checkpointd.demo.ports import free_port
 from checkpointd.util.closing import Closing
@@ -26,51 +25,12 @@ START = 60.0  # s until Prometheus is ready, on a busy machine
 HTTP_TIMEOUT = 10.0  # s
 
 
-class MissingError(Exception):
-    """Prometheus is not installed and cannot be downloaded."""
-
-
 def program(name: str) -> str:
-    """Return the path of `prometheus` or `promtool`: from PATH, or else from Debian's package.
-
-    The package is only unpacked, because installing it would start a server on this machine.
-    """
-    if found := shutil.which(name):
-        return found
-    unpacked = UNPACKED / "usr" / "bin" / name
-    UNPACKED.parent.mkdir(exist_ok=True)
-    with (UNPACKED.parent / "prometheus.lock").open("w") as lock:  # several test processes may download it concurrently
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not unpacked.exists():
-            _fetch()
-    return str(unpacked)
-
-
-def _fetch() -> None:
-    fresh = UNPACKED.with_name(f"prometheus.{platform.machine()}")
-    shutil.rmtree(fresh, ignore_errors=True)
-    fresh.mkdir()
-    as_root = [] if os.geteuid() == 0 else ["sudo", "-n"]
-    try:
-        try:
-            _run(fresh, "apt-get", "download", "prometheus")
-        except subprocess.CalledProcessError:  # a fresh machine has no package lists yet
-            _run(fresh, *as_root, "apt-get", "update")
-            _run(fresh, "apt-get", "download", "prometheus")
-        (package,) = fresh.glob("prometheus_*.deb")
-        _run(fresh, "dpkg-deb", "--extract", str(package), ".")
-        package.unlink()
-    except (OSError, subprocess.CalledProcessError) as error:
-        output = getattr(error, "output", None) or error
-        raise MissingError(
-            f"put `prometheus` and `promtool` on the PATH; fetching Debian's failed: {output}"
-        ) from error
-    shutil.rmtree(UNPACKED, ignore_errors=True)
-    fresh.rename(UNPACKED)
-
-
-def _run(where: Path, *command: str) -> None:
-    subprocess.run(command, cwd=where, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    """Return the path of `prometheus` or `promtool`, in PATH or where deploy/setup unpacks it, or skip the test."""
+    found = shutil.which(name) or shutil.which(name, path=UNPACKED / "usr/bin")
+    if not found:
+        pytest.skip(f"needs {name}: run deploy/setup --test")
+    return found
 
 
 class Prometheus(Closing):

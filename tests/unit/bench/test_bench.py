@@ -234,7 +234,9 @@ def test_put_section_replaces_only_the_marked_text(tmp_path: Path) -> None:
         report.put_section(path, "fixed", "new\n")
 
 
+@pytest.mark.slow
 def test_plots_cover_only_size_dependent_results(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib", reason="needs matplotlib: run deploy/setup --all")
     measurements = [
         compare("x", "us/page", [1.0, 2.0], "memcpy", [2.0, 2.0], pages=pages, kind="scattered")
         for pages in (2_000, 200)

@@ -15,12 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.lab import fence, guests
-from tests.support.lab.__main__ import parse
+from tests.support.lab import fence
 from tests.support.lab.detached import Process, Record
-from tests.support.lab.guests import Guest, StallReport, stall_reports, ticks
+from tests.support.lab.guests import StallReport, stall_reports, ticks
 from tests.support.lab.machine import Machine
-from tests.support.lab.paths import GUEST_FILES, HOSTS, LabError, Place, digest
+from tests.support.lab.paths import GUEST_FILES, LabError, Place, digest
 
 WAIT_LIMIT = 30.0  # s
 STOPPED = 0.3  # s
@@ -96,17 +95,6 @@ def test_fence_rejects_malformed_requests(
     Record("a", Process.of(victim.pid), {}).write(place.run)
     assert ask(fence_port, request_).startswith(b"usage")
     assert victim.poll() is None
-
-
-def test_machine_with_unknown_name_is_rejected(place: Place) -> None:
-    assert {Machine(place, name).address for name in HOSTS} == {"198.18.0.1", "198.18.0.2"}
-    with pytest.raises(LabError, match="a and b"):
-        Machine(place, "c")
-
-
-def test_lab_directory_too_long_for_sockets_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(LabError, match="--dir"):
-        Place.open(tmp_path / ("x" * 100))
 
 
 def test_digest_depends_on_names_contents_and_extra_strings(tmp_path: Path) -> None:
@@ -222,22 +210,3 @@ def test_make_disk_writes_unique_words(work: Path, tmp_path: Path) -> None:
     content = path.read_bytes()
     assert len(content) == 3 * 4096
     assert len({content[at : at + 8] for at in range(0, len(content), 8)}) == 3 * 512, "all words must differ"
-
-
-def test_guest_config_contains_the_requested_settings() -> None:
-    text = Guest("g", vcpus=2, pages=7, rate=9, pressure=3, network=True, disk=True).config()
-    for part in ("vcpus=2", "pages=7", "rate=9", "pressure=3", "access=ro", "bridge=guests", "persistent=0"):
-        assert part in text
-    assert "vif" not in Guest("g").config()
-    assert set(guests.SAMPLES) == {"pvh", "pvh2", "pvh-idle", "pvh-net", "pvh-disk"}
-
-
-def test_lab_test_commands_pass_unknown_arguments_to_pytest() -> None:
-    argv = ["-k", "power_failures", "--rounds", "10", "tests/system/xen/test_failover.py"]
-    assert parse(["campaign", *argv]).rest == argv
-    assert parse(["--dir", "lab", "test", "-x"]).rest == ["-x"]
-
-
-def test_other_lab_commands_reject_unknown_arguments() -> None:
-    with pytest.raises(SystemExit):
-        parse(["status", "-k", "x"])

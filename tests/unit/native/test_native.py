@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import mmap
+import os
 import random
 import shutil
 import struct
@@ -168,7 +169,7 @@ def test_self_test_passes_and_detects_wrong_digest(monkeypatch: pytest.MonkeyPat
 
 def import_with_simd(requested: str) -> subprocess.CompletedProcess[str]:
     program = "from checkpointd import native; print(native.simd_name())"
-    environment = {library.SIMD_ENVIRONMENT: requested, "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, library.SIMD_ENVIRONMENT: requested}
     return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
 
 

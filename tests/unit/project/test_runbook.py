@@ -21,7 +21,6 @@ from tests.support.rigs.prometheus import DEPLOY
 
 SECTIONS = runbook.sections()
 ALERTS = dict(re.findall(r"- alert: (\w+)\n.*?#([\w-]+)\"", (DEPLOY / "prometheus/alerts.yml").read_text(), re.DOTALL))
-FIELDS = ["Guest", "Cause", "Action", "Never"]
 STATES = [*map(str, [*PrimaryState, *SecondaryState, *GuestState])]
 # Reasons for routine or transient states, and alarms about faults that the daemons recover from.
 NO_ACTION = {
@@ -41,9 +40,8 @@ def product_source() -> str:
     return "\n".join(path.read_text(encoding="utf-8") for path in paths)
 
 
-@pytest.mark.parametrize("name", [*STATES, *ALERTS, *(str(code) for code in main.exit_codes() if code)])
-def test_every_state_alert_and_exit_code_has_section(name: str) -> None:
-    assert name in covered()
+def test_every_state_alert_and_exit_code_has_section() -> None:
+    assert {*STATES, *ALERTS, *(str(code) for code in main.exit_codes() if code)} - covered() == set()
 
 
 def test_every_code_of_state_machines_and_start_gate_has_section() -> None:
@@ -68,11 +66,6 @@ def test_every_runbook_reference_in_messages_finds_section() -> None:
     names = set(re.findall(r"`checkpointd runbook ([a-z][a-z -]*)`", text))
     assert names
     assert names <= covered()
-
-
-def test_every_section_has_same_four_fields() -> None:
-    for text in SECTIONS.values():
-        assert re.findall(r"^- \*\*(.*?):?\*\*", text, re.MULTILINE) == FIELDS
 
 
 def test_alert_runbook_url_points_to_its_section() -> None:

@@ -1,0 +1,127 @@
+"""Checks that the files, symbols, tests and anchors that the documents cite exist, and that their prose is wrapped."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+from tests.support import ROOT
+
+SOURCE_DIRS = ("checkpointd", "primary", "secondary", "tests", "deploy", "docs")
+# os.walk() does not follow the symbolic links from checkpointd/ to the two roles.
+PATHS = [
+    *ROOT.glob("*"),
+    *(
+        Path(parent, name)
+        for top in SOURCE_DIRS
+        for parent, directories, files in os.walk(ROOT / top)
+        for name in (*directories, *files)
+    ),
+]
+DIRECTORY_NAMES = {path.name for path in PATHS if path.is_dir()}
+DOCUMENTS = sorted(path for path in PATHS if path.suffix == ".md" and not path.is_symlink())
+COLUMNS = 100
+
+
+@cache
+def read(path: Path | str) -> str:
+    return (ROOT / path).read_text(encoding="utf-8")
+
+
+def handwritten(document: Path) -> str:
+    """Return a document without its generated sections, which record results and names as of an earlier commit."""
+    return re.sub(
+        r"^<!-- ([^\n]+): begin -->$.*?^<!-- \1: end -->$", "", read(document), flags=re.MULTILINE | re.DOTALL
+    )
+
+
+def without_code_blocks(text: str) -> str:
+    return re.sub(r"^ *```.*?^ *```$", "", text, flags=re.MULTILINE | re.DOTALL)
+
+
+def resolve(cited: str) -> list[Path]:
+    """Return the paths that a citation can denote. It may omit leading directories."""
+    suffix = "/" + cited.rstrip("/")
+    return [ROOT / cited] if (ROOT / cited).exists() else [path for path in PATHS if str(path).endswith(suffix)]
+
+
+def is_repository_path(cited: str) -> bool:
+    """Distinguish this repository's paths from those of Xen, Linux and an installed host."""
+    first, slash, _ = cited.partition("/")
+    if first == ".state" or cited.startswith("docs/specs/"):  # created by the tests; in Xen's tree
+        return False
+    if cited.endswith((".py", ".md")):
+        return bool(first)
+    if cited.endswith((".c", ".h", "/")):
+        return bool(slash) and first in DIRECTORY_NAMES
+    return bool(slash) and first in SOURCE_DIRS
+
+
+def anchors(document: Path) -> set[str]:
+    """Return the anchors that GitHub generates for the headings."""
+    headings = re.findall(r"^#+ (.*)$", without_code_blocks(read(document)), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def broken_citations(document: Path) -> Iterator[str]:
+    for path in re.findall(r"`([\w./-]+)[` :]", read(document)):
+        if is_repository_path(path) and not resolve(path):
+            yield f"no such path: {path}"
+    for path, symbol in re.findall(r"`([\w/]+\.(?:py|c|h))::?([A-Za-z_][\w.]*)`", handwritten(document)):
+        if not any(all(re.search(rf"\b{name}\b", read(file)) for name in symbol.split(".")) for file in resolve(path)):
+            yield f"no such symbol: {path}:{symbol}"
+    for module, test in re.findall(r"`((?:\w+/)*test_\w+)::(test_\w+)`", read(document)):
+        if not any(f"\ndef {test}(" in read(file) for file in resolve(f"{module}.py")):
+            yield f"no such test: {module}::{test}"
+
+
+def broken_links(document: Path) -> Iterator[str]:
+    for link in re.findall(r"\]\((?!http)([^)\s]+)\)", read(document)):
+        name, _, anchor = link.partition("#")
+        target = document.parent / name if name else document
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            yield f"broken link: {link}"
+
+
+def long_lines(document: Path) -> Iterator[str]:
+    """Tables, code, generated sections and lines that cannot be broken are exempt."""
+    if document == ROOT / "docs/reference/commands.md":  # generated entirely
+        return
+    for line in without_code_blocks(handwritten(document)).splitlines():
+        if len(line) > COLUMNS and not line.lstrip().startswith("|") and " " in line.strip():
+            yield f"longer than {COLUMNS} columns: {line}"
+
+
+def wrong_module_list(document: Path) -> Iterator[str]:
+    """The design document of a role lists each module of that role."""
+    rows = dict(re.findall(r"^\| `([\w/]+)/` \| (.*)$", read(document), re.MULTILINE))
+    listed = {f"{directory}/{name}" for directory, row in rows.items() for name in re.findall(r"`(\w+\.py)`", row)}
+    present = {str(path.relative_to(ROOT)) for path in (ROOT / document.stem).rglob("[!_]*.py")}
+    for module in sorted(listed ^ present):
+        yield f"{'no such module' if module in listed else 'unlisted module'}: {module}"
+
+
+def untested_irreversible_steps(document: Path) -> Iterator[str]:
+    section = read(document).partition("## Irreversible steps")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\|(?! Step |---).*$", section, re.MULTILINE)
+    if not rows:
+        yield "no table of irreversible steps"
+    for row in rows:
+        if not re.search(r"`test_\w+::test_\w+` \|$", row):
+            yield f"irreversible step without a test: {row}"
+
+
+CHECKS = [
+    *((document, check) for document in DOCUMENTS for check in (broken_citations, broken_links, long_lines)),
+    (ROOT / "docs/design/primary.md", wrong_module_list),
+    (ROOT / "docs/design/secondary.md", wrong_module_list),
+    (ROOT / "docs/design/invariants.md", untested_irreversible_steps),
+]
+
+if __name__ == "__main__":
+    findings = [f"{document.relative_to(ROOT)}: {found}" for document, check in CHECKS for found in check(document)]
+    sys.exit("\n".join(findings) or 0)
