@@ -2,6 +2,7 @@
 
 The epoch loop runs in the thread that calls run(). The control link, the sender and the packet mirror of COLO each have
 a thread. All input reaches the loop through one queue, so the state machine processes one event at a time.
+The status and the metrics come from the StatusSnapshot that the loop publishes between events.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from checkpointd.daemon import runbook
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.status import PrimaryStatus, unsafe_settings
+from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
+from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.hypervisor.base import PAGE_SIZE
@@ -224,8 +226,9 @@ class PrimaryService:
         self.on_progress: Callable[[int, int], None] | None = None  # (pages copied, pages of RAM)
         self.on_state: Callable[[StateChange], object] | None = None
         self.on_colo_event: Callable[[StateChange], object] | None = None
-        self._entered = (self._machine.state, time.time())  # the last published state, and when it began
         self._trace = EventTrace()
+        self._snapshot = self._next_snapshot(None)
+        metrics.follow_snapshot(self._read_snapshot)
 
     # ------------------------------------------------------------ from other threads
 
@@ -251,11 +254,11 @@ class PrimaryService:
         """Start to move the guest to the secondary's host, unless that is in progress. status() shows the progress.
         Raises OwnershipError if the guest is not protected.
         """
-        machine = self._machine
-        if machine.switching:
+        status = self._snapshot.status
+        if status.switching:
             return
-        if machine.state is not PrimaryState.PROTECTED:
-            raise OwnershipError(f"Nothing was changed. {problems.not_protected(machine.state)}")
+        if status.state != PrimaryState.PROTECTED:
+            raise OwnershipError(f"Nothing was changed. {problems.not_protected(PrimaryState(status.state))}")
         self._switchover_requested = True
         self._events.put(e.SwitchoverRequested())
 
@@ -291,55 +294,96 @@ class PrimaryService:
         return age_ns if last_contact_ns else 0
 
     def status(self) -> PrimaryStatus:
-        """Return the state and the statistics of protection. Thread-safe."""
-        machine, ack, options, info = self._machine, self._peer.heartbeat_ack, self._options, self._domain.info
-        switching = self._switchover_requested or machine.switching  # first: a result is set before this is cleared
-        state, since = self._state_and_start()
+        """Return the published state, and the statistics of protection. Thread-safe."""
+        requested = self._switchover_requested  # first: its result is published before it is cleared
+        status = self._read_snapshot().status
+        return replace(status, switching=True) if requested else status
+
+    def not_ready(self) -> list[str]:
+        """Return why the guest is not protected, or why its output is blocked. Empty if there is no problem."""
+        return [str(problem)] if (problem := self.status().not_ready) else []
+
+    def _read_snapshot(self) -> StatusSnapshot[PrimaryStatus]:
+        return self._snapshot.read(self._clock(), self._metrics.alarms)
+
+    def add_measurements(self, status: PrimaryStatus, age_ns: int) -> PrimaryStatus:
+        """See StatusSource."""
+        ack, colo = self._peer.heartbeat_ack, status.colo
+        return replace(
+            self._stats.add_to(status),
+            unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
+            sent_bytes=self._sender.sent_bytes,
+            staged_bytes=self._sender.staged_bytes,
+            secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
+            colo=colo and replace(colo, vm_lost_ns=aged(colo.vm_lost_ns, age_ns)),
+        )
+
+    def unpublished_problem(self) -> Problem | None:
+        """See StatusSource."""
+        return self._readiness(self._snapshot.status.since, self._colo.status() if self._colo else None)
+
+    # ------------------------------------------------------------ the published state
+
+    def _publish(self) -> None:
+        """Replace the snapshot. Then report a change, so that `status` is never older than the log or the history."""
+        before = self._snapshot.status
+        self._snapshot = self._next_snapshot(self._snapshot)
+        status = self._snapshot.status
+        if status.state != before.state:
+            self._report_change(before.state, status)
+        if (status.state, status.peer_lost) != (before.state, before.peer_lost):
+            wake_agent(self._options.run_dir)
+
+    def _report_change(self, before: str, status: PrimaryStatus) -> None:
+        state, reason = status.state, status.reason
+        log.info("%s -> %s%s%s", before, state, f": {reason}" if reason else "", runbook.advice(state))
+        if self.on_state:
+            text, code = (reason.message, reason.code) if reason else ("", None)
+            change = StateChange("primary", status.name, status.uuid, before, state, text, status.since, code=code)
+            self.on_state(replace(change, duration_ns=self._exit_status.pause_ns if self._exit_status else None))
+
+    def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
+        machine, options, info = self._machine, self._options, self._domain.info
+        since = previous.status.since if previous and previous.status.state == machine.state else time.time()
+        colo = self._colo.status() if self._colo else None
         status = PrimaryStatus(
             uuid=info.uuid,
             domain=info.name,
             domid=info.domid,
             hypervisor=info.hypervisor,
-            unsafe=(*unsafe_settings(options.unsafe), *self._domain.unsafe),
-            state=str(state),
+            state=str(machine.state),
             since=since,
             reason=machine.reason,
-            not_ready=self._readiness(state, since),
+            not_ready=self._readiness(since, colo),
             peer=options.secondary.host,
             term=self._term,
             epoch=machine.epoch,
             acked_epoch=machine.acked_epoch,
+            committed_epoch=self._stats.committed,
             in_flight=machine.in_flight,
             interval_ns=machine.scheduler.interval.ns,
-            early_epochs={str(trigger): count for trigger, count in dict(machine.scheduler.early).items()},
-            sent_bytes=self._sender.sent_bytes,
-            staged_bytes=self._sender.staged_bytes,
+            early_epochs={str(trigger): count for trigger, count in machine.scheduler.early.items()},
             output_buffering=machine.output.buffering,
-            confirmable=machine.awaits_peer or state is PrimaryState.HANDED_OVER,
-            switching=switching,
+            confirmable=machine.awaits_peer or machine.state is PrimaryState.HANDED_OVER,
+            switching=machine.switching,
             protocol=self._control.version,
             switchover_problem=machine.switchover_problem,
             peer_lost=machine.peer_lost,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
-            secondary_volumes=dict(zip(info.disks, ack.capacities if ack else (), strict=False)),
-            colo=self._colo.status() if self._colo else None,
+            colo=colo,
         )
-        return self._stats.add_to(status)
+        return StatusSnapshot(
+            status=status,
+            alarms=self._metrics.alarms,
+            peer_connected=machine.peer_up,
+            protection_since=protection_since(previous, status),
+            published_ns=self._clock(),
+            source=self,
+        )
 
-    def not_ready(self) -> list[str]:
-        """Return why the guest is not protected, or why its output is blocked. Empty if there is no problem."""
-        return [str(problem)] if (problem := self._readiness(*self._state_and_start())) else []
-
-    def _state_and_start(self) -> tuple[PrimaryState, float]:
-        """Return the state, and the Unix time at which it began. A state is published only after its instructions have
-        been executed, which can take seconds.
-        """
-        state, (published, since) = self._machine.state, self._entered
-        return state, since if state is published else time.time()
-
-    def _readiness(self, state: PrimaryState, since: float) -> Problem | None:
-        machine, timeout = self._machine, self._options.peer_timeout
+    def _readiness(self, since: float, colo: ColoStatus | None) -> Problem | None:
+        machine, state, timeout = self._machine, self._machine.state, self._options.peer_timeout
         problem = problems.readiness(
             state,
             machine.reason,
@@ -356,7 +400,7 @@ class PrimaryService:
         peer_stalled = self._peer.heartbeat_ack is not None and self._peer.heartbeat_ack.stalled
         storage = problems.storage(state, self._stall, peer_stalled=peer_stalled)
         storage = problems.combined(storage, self._paths.problem if self._paths else None)
-        if self._colo and self._colo.status().vm_lost_ns is not None:
+        if colo and colo.vm_lost_ns is not None:
             problem = problems.combined(VM_LOST.for_guest(self._domain.info.name), problem)
         return problems.combined(storage, problem) or self._fencer.problem
 
@@ -378,7 +422,6 @@ class PrimaryService:
         try:
             if self._machine.state is PrimaryState.HANDED_OVER:
                 self._domain.isolate()  # the earlier engine may have died before it did
-                self._metrics.state(str(self._machine.state))
             self._sender.start()
             self._control.start()
             if self._triggers is not None:
@@ -439,6 +482,7 @@ class PrimaryService:
         elif self._exit_status is None and (problem := self._domain.problem):
             self._handle(e.Unprotectable(problem))
         self._observe()
+        self._publish()
 
     def _handle(self, event: e.PrimaryEvent) -> None:
         before, was_lost = self._machine.state, self._machine.peer_lost
@@ -451,24 +495,12 @@ class PrimaryService:
                 assert result is None, "an instruction with an immediate result must be the last of its batch"
                 self._progress += 1  # each instruction gets the watchdog's full timeout
                 result = self._execute(step)
-        if isinstance(event, e.SwitchoverRequested):
+        requested = isinstance(event, e.SwitchoverRequested)
+        if requested or (self._machine.state, self._machine.peer_lost) != (before, was_lost):
+            self._publish()  # any other change waits for the end of this iteration
+        if requested:
             self._switchover_requested = False
-        if self._machine.state is not before:
-            self._publish_state(before)
-        if (self._machine.state, self._machine.peer_lost) != (before, was_lost):
-            wake_agent(self._options.run_dir)
-
-    def _publish_state(self, before: PrimaryState) -> None:
-        info, state, reason = self._domain.info, self._machine.state, self._machine.reason
-        log.info("%s -> %s%s%s", before, state, f": {reason}" if reason else "", runbook.advice(state))
-        self._metrics.state(str(state))
-        since = time.time()
-        self._entered = (state, since)
-        if self.on_state:
-            text, code = (reason.message, reason.code) if reason else ("", None)
-            change = StateChange("primary", info.name, info.uuid, before, state, text, since, code=code)
-            self.on_state(replace(change, duration_ns=self._exit_status.pause_ns if self._exit_status else None))
-        if state is PrimaryState.PROTECTED:
+        if self._machine.state is PrimaryState.PROTECTED and before is not PrimaryState.PROTECTED:
             self._memory.known = None
 
     def _execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
@@ -589,6 +621,7 @@ class PrimaryService:
             self._colo.on_report(report)
 
     def _record_colo_event(self, event: ColoEvent) -> None:
+        self._publish()
         if self.on_colo_event:
             guest = "primary", self._domain.info.name, self._domain.info.uuid
             self.on_colo_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
@@ -638,14 +671,10 @@ class PrimaryService:
         if now - self._stats_read_at >= STATS_INTERVAL and self._exit_status is None:
             self._stats_read_at = now
             self._stats.mappings(self._memory.mappings.stats())
-            self._metrics.peer_connected(machine.peer_up)
-            self._metrics.interval(machine.scheduler.interval.ns)
             self._stats.lag(machine.epoch, machine.acked_epoch)
             self._stats.disks(self._checkpointer.to_copy)
             self._read_output()
             self._check_storage()
-            if self._colo:
-                self._colo.update_metrics()
 
     def _check_storage(self) -> None:
         if self._paths:

@@ -122,7 +122,6 @@ class PrimaryStats:
         self._ram_pages = ram_pages
         self._disks = ResyncProgress(disk_bytes, copy_rate)
         self._delay = OutputDelay(self._clock())
-        metrics.follow_waiting(self.output_waiting)
         self._pauses: deque[int] = deque(maxlen=PAUSES_KEPT)  # durations (ns)
         self.copied = 0  # pages of the full sync that were sent or skipped
         self.committed: int | None = None  # the secondary's last committed epoch
@@ -149,7 +148,6 @@ class PrimaryStats:
         now, pauses = self._clock(), sorted(self._pauses)
         return replace(
             status,
-            committed_epoch=self.committed,
             epoch_age_ns=None if acked_of is None else now - acked_of,
             pause_p50_ns=pauses[len(pauses) // 2] if pauses else None,
             pause_p99_ns=pauses[len(pauses) * 99 // 100] if pauses else None,

@@ -11,8 +11,6 @@ from __future__ import annotations
 import json
 import logging
 import queue
-import threading
-import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -25,6 +23,7 @@ from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.crash_report import CrashReport
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
+from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
 from checkpointd.ha import arbiter, containment, permits
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.cluster_record import ClusterRecord
@@ -89,6 +88,8 @@ STUCK_NS = 20_000_000_000
 RELEASE_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
 DROP_TIMEOUT = 1.0  # s that a command waits for a dropped replica's volumes to be closed; it succeeds regardless
 CLOSE_THREADS = 8  # drivers that are closed concurrently at exit
+# What the agent and `failover --force` need of a status that cannot be read in full.
+ESSENTIAL_FIELDS = ("uuid", "domain", "state", "since", "term", "committed_epoch", "confirmable", "handover", "suspect")
 
 
 class SecondaryService:
@@ -121,7 +122,7 @@ class SecondaryService:
         self._exporter = ImageExporter(options.keep_images) if options.keep_images else None
         self._drivers: dict[str, GuestDriver] = {}  # by UUID
         self._quarantined: dict[str, Quarantine] = {}  # by UUID; these guests have no driver
-        self._guests_lock = threading.RLock()  # held while a guest moves between those two, and while both are copied
+        self._snapshots: dict[str, StatusSnapshot[ReplicaStatus]] = {}  # by UUID, of the guests in those two
         self._backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)  # by UUID
         self._internal_errors: dict[str, Problem] = {}  # the last one, by UUID
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
@@ -144,6 +145,7 @@ class SecondaryService:
             clock=clock,
             image_exists=self._image_exists,
             is_running=self._domains.runs_promoted,
+            publish=self._publish,
             on_state=self._on_state_change,
             neighbours=self._neighbours,
             check_vm_memory=self._check_vm_memory,
@@ -167,7 +169,6 @@ class SecondaryService:
             clock=clock,
         )
         self._preflight = PreflightResponder(options, hypervisor, GuardedLink(self._server, _log_check_error))
-        metrics.on_error = self._report_error
         with ExitStack() as undo:
             undo.callback(self.close)
             self._load()
@@ -190,6 +191,7 @@ class SecondaryService:
             with self._isolating(record.uuid):
                 driver = self._recover_driver(record, names.get(record.uuid, ""), last.get(record.uuid))
                 self._drivers[record.uuid] = driver
+                self._publish(record.uuid)
                 driver.scan_disks(record)
 
     def _recover_driver(
@@ -225,12 +227,12 @@ class SecondaryService:
         with ExitStack() as stack:
             stack.callback(_close_all, [*self._drivers.values(), *self._quarantined.values()])
             stack.callback(self._server.close)
-            self._drivers, self._quarantined = {}, {}
+            self._drivers, self._quarantined, self._snapshots = {}, {}, {}
 
     # ------------------------------------------------------------ commands, from other threads
 
     def status(self) -> SecondaryStatus:
-        """Return a snapshot of the daemon and all its guests."""
+        """Return the status of the daemon, and the published state of each guest."""
         return SecondaryStatus(
             domains=tuple(self._guest_statuses()),
             unsafe=unsafe_settings(self._options.unsafe),
@@ -241,30 +243,23 @@ class SecondaryService:
         )
 
     def _guest_statuses(self) -> list[ReplicaStatus]:
-        with self._guests_lock:
-            drivers, quarantined = list(self._drivers.values()), list(self._quarantined.values())
-        statuses = [*map(self._status_of, drivers), *(each.status() for each in quarantined)]
-        errors = self._internal_errors
-        return [replace(each, internal_error=errors[each.uuid]) if each.uuid in errors else each for each in statuses]
+        return [snapshot.status for uuid in list(self._snapshots) if (snapshot := self._read_snapshot(uuid))]
 
-    def _status_of(self, driver: GuestDriver) -> ReplicaStatus:
-        with self._reporting(driver.uuid):
-            status = driver.status()
-            json.dumps(codec.encode(status))  # one invalid field would fail the reply for all guests
-            return status
-        machine = driver.machine
-        return ReplicaStatus(  # what the agent and `failover --force` need
-            uuid=driver.uuid,
-            domain=driver.name or None,
-            state=str(machine.state),
-            since=time.time(),
-            not_ready=self._internal_errors[driver.uuid],
-            term=machine.term,
-            committed_epoch=machine.committed,
-            confirmable=machine.committed is not None and machine.peer.unreachable_ns > 0,
-            handover=machine.session.handover is not None and machine.session.handover == machine.committed,
-            suspect=machine.suspect or machine.session.outdated,
-        )
+    def _read_snapshot(self, uuid: str) -> StatusSnapshot[ReplicaStatus] | None:
+        if (published := self._snapshots.get(uuid)) is None:
+            return None
+        with self._reporting(uuid):
+            snapshot = published.read(self._clock(), self._metrics.domain(uuid).alarms)
+            json.dumps(codec.encode(snapshot.status))  # one invalid field would fail the reply for all guests
+            return replace(snapshot, status=replace(snapshot.status, internal_error=self._internal_errors.get(uuid)))
+        error = self._internal_errors[uuid]
+        essential = {name: getattr(published.status, name) for name in ESSENTIAL_FIELDS}
+        return replace(published, status=ReplicaStatus(**essential, not_ready=error, internal_error=error))
+
+    def _has_conflict(self, uuid: str) -> bool:
+        with self._reporting(uuid), suppress(StateError):  # `not_ready` reports an unreadable record
+            return self._records.load(uuid).conflict is not None
+        return False
 
     def not_ready(self) -> list[str]:
         """List the guests that should be protected but could not fail over now, with the reasons."""
@@ -637,7 +632,7 @@ class SecondaryService:
         return driver
 
     def _remove_driver(self, driver: GuestDriver) -> None:
-        del self._drivers[driver.uuid]
+        del self._drivers[driver.uuid], self._snapshots[driver.uuid]
         driver.disconnect()
         driver.close()
 
@@ -667,6 +662,7 @@ class SecondaryService:
                 f"The secondary has reached its limit of {MAX_DOMAINS} guests. Use another secondary for this guest."
             )
         self._drivers[record.uuid] = driver = self._new_driver(record)
+        self._publish(record.uuid)
         return driver
 
     def _new_driver(
@@ -706,6 +702,38 @@ class SecondaryService:
         scope = fence_scope(self._options, self._hypervisor, host)
         return self._each(lambda driver: None if driver.uuid == uuid else driver.liveness_in(scope))
 
+    def _publish(self, uuid: str) -> None:
+        """Replace the snapshot of a guest, unless its driver has been disconnected."""
+        if driver := self._drivers.get(uuid):
+            self._replace_snapshot(driver, self._status_of(driver), peer_connected=driver.peer_connected)
+
+    def _publish_quarantine(self, quarantine: Quarantine) -> None:
+        previous = self._snapshots.get(quarantine.uuid)
+        connected = previous is not None and previous.peer_connected  # a quarantine has no failure detector
+        self._replace_snapshot(quarantine, quarantine.build_status(), peer_connected=connected)
+
+    def _status_of(self, driver: GuestDriver) -> ReplicaStatus:
+        with self._reporting(driver.uuid):
+            return driver.build_status()
+        return driver.reduced_status(self._internal_errors[driver.uuid])
+
+    def _replace_snapshot(
+        self, source: GuestDriver | Quarantine, status: ReplicaStatus, *, peer_connected: bool
+    ) -> None:
+        uuid = source.uuid
+        previous, metrics = self._snapshots.get(uuid), self._metrics.domain(uuid)
+        if previous is None:
+            metrics.follow_snapshot(partial(self._read_snapshot, uuid))
+            metrics.follow_split_brain(partial(self._has_conflict, uuid))
+        self._snapshots[uuid] = StatusSnapshot(
+            status=status,
+            alarms=metrics.alarms,
+            peer_connected=peer_connected,
+            protection_since=protection_since(previous, status),
+            published_ns=self._clock(),
+            source=source,
+        )
+
     def _on_state_change(self, change: StateChange) -> None:
         wake_agent(self._options.run_dir)
         if self.on_state:
@@ -744,7 +772,9 @@ class SecondaryService:
         now_ns = self._clock()
         for uuid, quarantine in list(self._quarantined.items()):
             with self._isolating(uuid):
-                if quarantine.advance() and now_ns >= self._backoffs[uuid].due_ns:
+                complete = quarantine.advance()
+                self._publish_quarantine(quarantine)
+                if complete and now_ns >= self._backoffs[uuid].due_ns:
                     self._restart(quarantine)
         self._each(lambda driver: driver.tick(now_ns))
         self._metrics.receive_buffer(self._budget.used)
@@ -799,22 +829,21 @@ class SecondaryService:
     def _quarantine(self, uuid: str, error: Exception) -> None:
         self._report_error(uuid, error)
         cause, backoff, now_ns = self._internal_errors[uuid], self._backoffs[uuid], self._clock()
-        metrics = self._metrics.domain(uuid)
-        metrics.quarantined()
         if now_ns >= backoff.due_ns:  # errors while it waits must not postpone the next attempt forever
             backoff.on_error(now_ns)
         if quarantine := self._quarantined.get(uuid):
             quarantine.cause = cause
+            self._publish_quarantine(quarantine)
             return
-        with self._guests_lock:
-            driver = self._drivers.pop(uuid, None)
-            self._quarantined[uuid] = quarantine = Quarantine(uuid, driver, cause, self._server, self._records)
+        driver = self._drivers.pop(uuid, None)
+        self._quarantined[uuid] = quarantine = Quarantine(uuid, driver, cause, self._server, self._records)
         if driver:
             driver.disconnect()
+        self._publish_quarantine(quarantine)
         log.error("%s: The guest is quarantined. %s See `checkpointd runbook quarantined`.", uuid, cause.message)
         states = driver.machine.state if driver else SecondaryState.WAITING, SecondaryState.QUARANTINED
         change = history.StateChange(
-            "secondary", quarantine.name, uuid, *states, str(cause), time.time(), True, cause.code
+            "secondary", quarantine.name, uuid, *states, str(cause), quarantine.since, True, cause.code
         )
         with self._reporting(uuid):
             self._on_state_change(change)
@@ -835,10 +864,9 @@ class SecondaryService:
             driver.scan_disks(record)
         else:
             return
-        with self._guests_lock:  # the agent must not see the state from before inherit()
-            self._drivers[uuid] = driver
-            del self._quarantined[uuid]
-            driver.report_restart(quarantine.cause)
+        self._drivers[uuid] = driver
+        del self._quarantined[uuid]
+        driver.report_restart(quarantine.cause)
 
 
 def _log_check_error(error: Exception) -> None:

@@ -4,19 +4,20 @@ Names have the prefix checkpointd_, base units, and _total for counters. Every s
 series also have `domain` (its name) and `uuid`, which are the same on both hosts and survive reboots and failovers.
 Epoch numbers and pfns are never labels, because they are unbounded. At ten epochs per second and a scrape every 15 s, a
 gauge samples one epoch in 150; counters and histograms cover all.
+
+The series of a guest's state are derived from its StatusSnapshot at each scrape. The others are set by a method here.
 """
 
 from __future__ import annotations
 
 import math
+import threading
 import time
-from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from prometheus_client import (
     CollectorRegistry,
     Counter,
-    Enum,
     Gauge,
     Histogram,
     Info,
@@ -24,16 +25,11 @@ from prometheus_client import (
     Summary,
     generate_latest,
 )
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, StateSetMetricFamily
 
 from checkpointd import __version__
-from checkpointd.daemon.status import (
-    INACTIVE_STATES,
-    PROTECTED_STATES,
-    ColoStatus,
-    ReplicaDiskStatus,
-    ScrubStatus,
-    SecondaryVmStatus,
-)
+from checkpointd.daemon.status import ColoStatus, PrimaryStatus, ReplicaDiskStatus, ReplicaStatus, ScrubStatus
+from checkpointd.daemon.status_snapshot import Status, StatusSnapshot, is_protected
 from checkpointd.wire.messages import Divergence
 
 if TYPE_CHECKING:
@@ -52,7 +48,6 @@ SECONDS = (
     *(5e-4, 1e-3, 2.5e-3, 5e-3, 1e-2, 2.5e-2, 5e-2, 0.1, 0.25, 0.5, 1.0, 2.5),
 )
 
-NOT_EXPECTED = INACTIVE_STATES | {"stopping"}  # states in which a guest is not expected to be protected
 NS = 1e9  # nanoseconds in a second
 NEVER = math.nan  # value of a timestamp gauge whose event has not occurred; omitted from scrapes
 
@@ -92,26 +87,17 @@ class CounterMirror:
         self._seen = total
 
 
-class StateTimestamps:
-    """Maintains the gauges "protected since" and "unprotected since". At most one of them has a value."""
+def _gauge_of(name: str, text: str, value: float) -> Metric:
+    return GaugeMetricFamily(f"checkpointd_{name}", text, value)
 
-    def __init__(self, protected: Gauge, unprotected: Gauge, clock: Callable[[], float]) -> None:
-        self._protected, self._unprotected, self._clock = protected, unprotected, clock
-        self._current: Gauge | None = None
-        for gauge in (protected, unprotected):
-            gauge.set(NEVER)
 
-    def state(self, state: str) -> None:
-        current: Gauge | None = self._unprotected
-        if state in PROTECTED_STATES:
-            current = self._protected
-        elif state in NOT_EXPECTED:
-            current = None
-        if current is self._current:
-            return
-        for gauge in (self._protected, self._unprotected):
-            gauge.set(self._clock() if gauge is current else NEVER)
-        self._current = current
+def _family_of(
+    kind: type[GaugeMetricFamily | CounterMetricFamily], name: str, text: str, label: str, values: Mapping[str, float]
+) -> Metric:
+    family = kind(f"checkpointd_{name}", text, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family
 
 
 class Metrics:
@@ -152,32 +138,59 @@ class Metrics:
         return Gauge(f"checkpointd_{name}", text, labels, registry=self.registry)
 
 
-class GuestMetrics(Metrics):
+class GuestMetrics(Metrics, Generic[Status]):
     """The per-guest metrics that the primary and the secondary share."""
 
     def __init__(self, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
         super().__init__(clock)
+        self.alarms = 0  # raised so far; a scrape shows them with the next snapshot
+        self._alarms_lock = threading.Lock()
+        self._states = [str(state) for state in states]
+        self._read_snapshot: Callable[[], StatusSnapshot[Status] | None] = lambda: None
+        self.registry.register(self)  # first, so that no counter in a scrape is older than its snapshot
         self._commit = self._seconds("epoch_commit", "Time to commit an epoch to the replica.")
         self._committed_at = self._gauge(
             "last_committed_timestamp_seconds", "Time of the last commit; absent before the first."
         )
         self._committed_at.set(NEVER)
         self._lag = self._gauge("lag_epochs", "Epochs that are not in the replica yet.")
-        self._peer = self._gauge("peer_connected", "1 if the peer is reachable.")
-        self._alarms = self._counter("alarms", "Alarms raised. See the log for details.")
         self._storage_stalled = self._gauge(
             "storage_stalled_seconds", "How long I/O to one of the guest's local volumes has been stalled."
         )
-        self._states = Enum(
-            "checkpointd_state", "Replication state of the guest.", states=list(states), registry=self.registry
+
+    def follow_snapshot(self, read: Callable[[], StatusSnapshot[Status] | None]) -> None:
+        """Call `read` once at each scrape. None stands for a guest in the first state."""
+        self._read_snapshot = read
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the series that are derived from the snapshot."""
+        snapshot = self._read_snapshot()
+        state = snapshot.status.state if snapshot else self._states[0]
+        since = snapshot.protection_since if snapshot else NEVER
+        yield StateSetMetricFamily(
+            "checkpointd_state", "Replication state of the guest.", {name: name == state for name in self._states}
         )
-        self._since = StateTimestamps(
-            self._gauge("protected_timestamp_seconds", "When the guest became protected; absent while it is not."),
-            self._gauge(
-                "unprotected_timestamp_seconds", "When the guest unexpectedly became unprotected; absent otherwise."
-            ),
-            clock,
+        yield _gauge_of(
+            "protected_timestamp_seconds",
+            "When the guest became protected; absent while it is not.",
+            since if is_protected(state) else NEVER,
         )
+        yield _gauge_of(
+            "unprotected_timestamp_seconds",
+            "When the guest unexpectedly became unprotected; absent otherwise.",
+            since if is_protected(state) is False else NEVER,
+        )
+        yield _gauge_of("peer_connected", "1 if the peer is reachable.", bool(snapshot and snapshot.peer_connected))
+        yield CounterMetricFamily(
+            "checkpointd_alarms",
+            "Alarms raised. See the log for details.",
+            snapshot.alarms if snapshot else self.alarms,
+        )
+        yield from self._collect_status(snapshot.status if snapshot else None)
+
+    def _collect_status(self, status: Status | None) -> Iterator[Metric]:
+        """Yield the series of one role."""
+        raise NotImplementedError
 
     def committed(self, nanoseconds: int) -> None:
         """Count a committed epoch, and the duration of its commit."""
@@ -187,18 +200,12 @@ class GuestMetrics(Metrics):
     def lag(self, epochs: int) -> None:
         self._lag.set(epochs)
 
-    def peer_connected(self, connected: bool) -> None:
-        self._peer.set(connected)
-
     def storage_stalled(self, seconds: float) -> None:
         self._storage_stalled.set(seconds)
 
     def alarm(self) -> None:
-        self._alarms.inc()
-
-    def state(self, state: str) -> None:
-        self._states.state(state)
-        self._since.state(state)
+        with self._alarms_lock:
+            self.alarms += 1
 
 
 def each(metric: MetricT, values: Sequence[str]) -> dict[str, MetricT]:
@@ -234,7 +241,7 @@ MAPPING_EVENTS = ("hits", "misses", "evicted", "invalidated")
 PAGE_KINDS = ("data", "zero", "unpopulated", "unchanged")
 
 
-class PrimaryMetrics(GuestMetrics):
+class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
     """The metrics of a primary. Thread-safe. No method is called while the guest is suspended."""
 
     def __init__(self, domain: str, uuid: str, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
@@ -254,7 +261,6 @@ class PrimaryMetrics(GuestMetrics):
         self._send_time = self._seconds("epoch_send", "Time to send an epoch.")
         self._ack = self._seconds("epoch_ack", "Time from staging an epoch to its acknowledgement.")
         self._heartbeat_rtt = self._seconds("heartbeat_rtt", "Round-trip time of a heartbeat.")
-        self._interval = self._gauge("interval_seconds", "Target time between two checkpoints.")
         self._dirty = Histogram(
             "checkpointd_epoch_dirty_pages", "Dirty pages per epoch.", buckets=PAGES, registry=self.registry
         )
@@ -287,7 +293,6 @@ class PrimaryMetrics(GuestMetrics):
         self._delay = self._seconds(
             "output_delay", "Time from the end of an epoch to its output release.", buckets=DELAY_SECONDS
         )
-        self._waiting = self._gauge("output_waiting_seconds", "Upper bound for the age of the oldest buffered packet.")
         self._max_delay = self._gauge("output_max_delay_seconds", "The value of --max-output-delay; 0 means unlimited.")
         self._buffered_packets = self._gauge(
             "output_buffered_packets", "Packets that await the acknowledgement of their epoch."
@@ -305,55 +310,49 @@ class PrimaryMetrics(GuestMetrics):
         self._switchover_failures = self._counter(
             "switchover_failures", "Switchovers that left the guest on this host."
         )
-        self._describe_colo()
-        self.state(states[0])
-
-    def _describe_colo(self) -> None:
-        self._colo_enabled = self._gauge("colo_enabled", "1 with --mode colo.")
-        self._colo_active = self._gauge("colo_active", "1 if COLO is in effect, 0 if Remus is.")
-        self._colo_reason = Gauge(
-            "checkpointd_colo_inactive",
-            "1 for the reason why Remus is in effect despite --mode colo; absent otherwise.",
-            ["reason"],
-            registry=self.registry,
-        )
-        self._colo_reason_code: str | None = None
-        self._colo_fallbacks = CounterMirror(self._counter("colo_fallbacks", "Fallbacks from COLO to Remus."))
-        released = self._counter(
-            "colo_released_packets", "Packets released while a secondary VM was requested, by what released them.", "by"
-        )
-        self._colo_released = {by: CounterMirror(released.labels(by)) for by in ("comparison", "checkpoint")}
-        self._colo_divergences = self._counter("colo_divergences", "Divergences of the secondary VM.", "cause")
-        self._colo_divergences_of: dict[str, CounterMirror] = {}  # by cause; created on first use
         self._colo_interval = self._seconds(
             "colo_checkpoint_interval", "Time between two checkpoints while COLO is in effect.", COLO_SECONDS
         )
         self._colo_rollback = self._seconds("colo_rollback", "Time to roll the secondary VM back.", COLO_SECONDS)
-        self._colo_vm_lost = self._gauge(
-            "colo_vm_lost_seconds", "How long memory has been unprotected because the secondary VM has died; else 0."
-        )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {**self._identity, **labels}
 
-    def colo(self, status: ColoStatus) -> None:
-        """Record the state and the totals of COLO. Only one thread may call this."""
-        self._colo_enabled.set(1)
-        self._colo_active.set(status.mode == "colo")
-        if (code := status.reason.code if status.reason else None) != self._colo_reason_code:
-            self._colo_reason_code = code
-            self._colo_reason.clear()
-            if code is not None:
-                self._colo_reason.labels(code).set(1)
-        self._colo_fallbacks.set(status.fallbacks)
-        self._colo_released["comparison"].set(status.released_by_comparison)
-        self._colo_released["checkpoint"].set(status.released_by_checkpoint)
+    def _collect_status(self, status: PrimaryStatus | None) -> Iterator[Metric]:
+        interval_ns, waiting_ns = (status.interval_ns or 0, status.output_waiting_ns) if status else (0, 0)
+        yield _gauge_of("interval_seconds", "Target time between two checkpoints.", interval_ns / NS)
+        yield _gauge_of(
+            "output_waiting_seconds", "Upper bound for the age of the oldest buffered packet.", waiting_ns / NS
+        )
+        yield from self._collect_colo(status.colo if status else None)
+
+    def _collect_colo(self, status: ColoStatus | None) -> Iterator[Metric]:
+        colo = status or ColoStatus()
+        yield _gauge_of("colo_enabled", "1 with --mode colo.", status is not None)
+        yield _gauge_of("colo_active", "1 if COLO is in effect, 0 if Remus is.", colo.mode == "colo")
+        yield _family_of(
+            GaugeMetricFamily,
+            "colo_inactive",
+            "1 for the reason why Remus is in effect despite --mode colo; absent otherwise.",
+            "reason",
+            {colo.reason.code: 1} if colo.reason else {},
+        )
+        yield CounterMetricFamily("checkpointd_colo_fallbacks", "Fallbacks from COLO to Remus.", colo.fallbacks)
+        yield _family_of(
+            CounterMetricFamily,
+            "colo_released_packets",
+            "Packets released while a secondary VM was requested, by what released them.",
+            "by",
+            {"comparison": colo.released_by_comparison, "checkpoint": colo.released_by_checkpoint},
+        )
         # Each cause starts at 0, because rate() cannot show the first increment of a new series.
-        for cause, total in {**dict.fromkeys(map(str, Divergence), 0), **status.divergences}.items():
-            if cause not in self._colo_divergences_of:
-                self._colo_divergences_of[cause] = CounterMirror(self._colo_divergences.labels(cause))
-            self._colo_divergences_of[cause].set(total)
-        self._colo_vm_lost.set((status.vm_lost_ns or 0) / NS)
+        causes = {**dict.fromkeys(map(str, Divergence), 0), **colo.divergences} if status else {}
+        yield _family_of(CounterMetricFamily, "colo_divergences", "Divergences of the secondary VM.", "cause", causes)
+        yield _gauge_of(
+            "colo_vm_lost_seconds",
+            "How long memory has been unprotected because the secondary VM has died; else 0.",
+            (colo.vm_lost_ns or 0) / NS,
+        )
 
     def colo_checkpoint(self, nanoseconds: int) -> None:
         """Count a checkpoint in COLO mode, `nanoseconds` after the previous one."""
@@ -418,9 +417,6 @@ class PrimaryMetrics(GuestMetrics):
         self._epochs["acked"].inc()
         self._ack.observe(nanoseconds / NS)
 
-    def interval(self, nanoseconds: int) -> None:
-        self._interval.set(nanoseconds / NS)
-
     def heartbeat_rtt(self, nanoseconds: int) -> None:
         self._heartbeat_rtt.observe(nanoseconds / NS)
 
@@ -432,10 +428,6 @@ class PrimaryMetrics(GuestMetrics):
     def released(self, nanoseconds: int) -> None:
         """Count an epoch's output that was released `nanoseconds` after it was closed."""
         self._delay.observe(nanoseconds / NS)
-
-    def follow_waiting(self, nanoseconds: Callable[[], int]) -> None:
-        """Call `nanoseconds` at each scrape for the age of the oldest buffered output."""
-        self._waiting.set_function(lambda: nanoseconds() / NS)
 
     def max_output_delay(self, nanoseconds: int) -> None:
         self._max_delay.set(nanoseconds / NS)
@@ -467,21 +459,13 @@ class SecondaryMetrics(Metrics):
         )
         self._bad_frames = self._counter("bad_frames", "Frames that violated the protocol.")
         self._receive_buffer = self._gauge("receive_buffer_bytes", "Memory used by incoming epochs.")
-        self.on_error: Callable[[str, Exception], None] | None = None  # (UUID, error in a scrape); None: it is raised
         self.registry.register(self)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the series of all guests, each family once."""
         families: dict[str, Metric] = {}
-        for uuid, replica in list(self._replicas.items()):
-            try:
-                collected = list(replica.registry.collect())
-            except Exception as error:
-                if self.on_error is None:
-                    raise
-                self.on_error(uuid, error)
-                collected = list(replica.essential.collect())
-            for family in collected:
+        for replica in list(self._replicas.values()):
+            for family in replica.registry.collect():
                 families.setdefault(family.name, family)
                 if families[family.name] is not family:
                     families[family.name].samples += family.samples
@@ -513,7 +497,7 @@ class SecondaryMetrics(Metrics):
         return self._replicas[uuid]
 
 
-class ReplicaMetrics(GuestMetrics):
+class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
     """The metrics of a secondary for one guest."""
 
     def __init__(self, uuid: str, states: Sequence[str], clock: Callable[[], float]) -> None:
@@ -521,20 +505,13 @@ class ReplicaMetrics(GuestMetrics):
         self._uuid = uuid
         self._received = self._counter("received_bytes", "Bytes of epochs received.")
         self._epochs = each(self._counter("epochs", "Epochs, by result.", "result"), ("committed", "discarded"))
-        self._replica = self._gauge("replica_bytes", "Size of the memory replica.")
         self._audited = self._counter("audit_pages", "Pages compared after a commit.")
         self._mismatches = self._counter(
             "audit_mismatches", "Audited pages that differed: writes missed by the dirty log."
         )
-        self._ready = self._gauge(
-            "ready", "0 if a failover to this secondary would fail now. See `checkpointd status`."
-        )
         self._internal_error_at = self._gauge(
             "internal_error_timestamp_seconds", "Time of the last internal error for this guest; 0 before the first."
         )
-        self.essential = LabelledRegistry(self.labelled)  # scraped in place of `registry` if that raises
-        for metric in (self._states, self._alarms, self._internal_error_at):
-            self.essential.register(metric)
         self._split_brain = self._gauge("split_brain", "1 if a primary was rejected because both copies have changed.")
         self._failovers = each(self._counter("failovers", "Failovers, by cause.", "reason"), FAILOVER_REASONS)
         self._failover_duration = self._seconds(
@@ -548,26 +525,53 @@ class ReplicaMetrics(GuestMetrics):
         self._delta_rejected = self._counter(
             "delta_parts_rejected", "Parts whose delta base did not match, and that were requested uncompressed."
         )
-        self._disks_synced = self._gauge("disks_synced_epoch", "The last epoch written to the replica volumes.")
-        self._disks_copied = self._gauge("disks_resynced_bytes", "Bytes that are in sync during a disk resync.")
-        self._disks_journal = self._gauge("disks_journal_ratio", "Used fraction of the disk journal.")
-        self._undo_bytes = self._gauge("disks_undo_log_bytes", "Size of the undo log of the current disk resync.")
-        self._undo_overflowed = self._gauge(
-            "disks_undo_log_overflowed", "1 if the replica disks are inconsistent and the resync cannot be rolled back."
-        )
         self._rollback = self._seconds(
             "secondary_vm_rollback",
             "Time from the start of a rollback until the secondary VM accepts input.",
             buckets=DELAY_SECONDS,
         )
-        self._vm_state = self._gauge("secondary_vm_state", "1 for the state of the secondary VM.", "state")
-        self._vm_vouched = self._gauge("secondary_vm_vouched", "1 if a failover would promote the secondary VM.")
-        self._vm_lost = self._gauge(
-            "secondary_vm_lost_seconds", "How long memory has been unprotected because the secondary VM has ended."
-        )
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {"uuid": self._uuid, **labels}
+
+    def _collect_status(self, status: ReplicaStatus | None) -> Iterator[Metric]:
+        vm = status.secondary_vm if status else None
+        yield _gauge_of(
+            "ready",
+            "0 if a failover to this secondary would fail now. See `checkpointd status`.",
+            not (status and status.not_ready),
+        )
+        states = {state: state == (vm.state if vm else "none") for state in SECONDARY_VM_STATES}
+        yield _family_of(
+            GaugeMetricFamily, "secondary_vm_state", "1 for the state of the secondary VM.", "state", states
+        )
+        yield _gauge_of(
+            "secondary_vm_vouched",
+            "1 if a failover would promote the secondary VM.",
+            status is not None and status.copy_to_promote == "secondary-vm",
+        )
+        yield _gauge_of(
+            "secondary_vm_lost_seconds",
+            "How long memory has been unprotected because the secondary VM has ended.",
+            (vm.lost_ns or 0) / NS if vm else 0,
+        )
+        yield _gauge_of("replica_bytes", "Size of the memory replica.", status.replica_bytes if status else 0)
+        yield from self._collect_disks(status.disks if status and status.disks else ReplicaDiskStatus(state="unknown"))
+
+    def _collect_disks(self, disks: ReplicaDiskStatus) -> Iterator[Metric]:
+        yield _gauge_of("disks_synced_epoch", "The last epoch written to the replica volumes.", disks.epoch or 0)
+        yield _gauge_of(
+            "disks_resynced_bytes", "Bytes that are in sync during a disk resync.", disks.resynced_bytes or 0
+        )
+        yield _gauge_of("disks_journal_ratio", "Used fraction of the disk journal.", disks.journal_used or 0)
+        yield _gauge_of(
+            "disks_undo_log_bytes", "Size of the undo log of the current disk resync.", disks.undo_log_bytes or 0
+        )
+        yield _gauge_of(
+            "disks_undo_log_overflowed",
+            "1 if the replica disks are inconsistent and the resync cannot be rolled back.",
+            disks.undo_log == "overflowed" and disks.state != "in-use",
+        )
 
     def rollback(self, nanoseconds: int) -> None:
         self._rollback.observe(nanoseconds / NS)
@@ -575,23 +579,6 @@ class ReplicaMetrics(GuestMetrics):
     def internal_error(self) -> None:
         self._internal_error_at.set(self._clock())
         self.alarm()
-
-    def quarantined(self) -> None:
-        """Report the guest as not ready, in place of its failed driver."""
-        self.state("quarantined")
-        self.follow_ready(lambda: False)
-        self.follow_secondary_vm(lambda: None, lambda: False)
-
-    def follow_secondary_vm(self, status: Callable[[], SecondaryVmStatus | None], vouched: Callable[[], bool]) -> None:
-        """Call both functions at each scrape. `vouched` returns whether the VM is the copy to promote."""
-
-        def is_in(state: str) -> bool:
-            return state == (vm.state if (vm := status()) else "none")
-
-        for state in SECONDARY_VM_STATES:
-            self._vm_state.labels(state).set_function(partial(is_in, state))
-        self._vm_vouched.set_function(vouched)
-        self._vm_lost.set_function(lambda: (vm.lost_ns or 0) / NS if (vm := status()) else 0)
 
     def received(self, size: int) -> None:
         self._received.inc(size)
@@ -608,24 +595,9 @@ class ReplicaMetrics(GuestMetrics):
         """Count a part that was rejected because its delta base did not match."""
         self._delta_rejected.inc()
 
-    def disks(self, status: ReplicaDiskStatus | None) -> None:
-        if status is not None:
-            self._disks_synced.set(status.epoch or 0)
-            self._disks_copied.set(status.resynced_bytes or 0)
-            self._disks_journal.set(status.journal_used or 0)
-            self._undo_bytes.set(status.undo_log_bytes or 0)
-            self._undo_overflowed.set(status.undo_log == "overflowed" and status.state != "in-use")
-
-    def replica_bytes(self, size: int) -> None:
-        self._replica.set(size)
-
     def audited(self, pages: int, mismatches: int) -> None:
         self._audited.inc(pages)
         self._mismatches.inc(mismatches)
-
-    def follow_ready(self, ready: Callable[[], bool]) -> None:
-        """Call `ready` at each scrape. It returns whether a failover would succeed or is not expected."""
-        self._ready.set_function(ready)
 
     def follow_split_brain(self, unresolved: Callable[[], bool]) -> None:
         """Call `unresolved` at each scrape. It returns whether the guest's record has a split brain."""

@@ -79,16 +79,12 @@ class ColoDriver:
         self._next_count_ns = 0
         self._closed = -1  # the last output epoch that a checkpoint has closed
         self._paused_at: dict[int, int] = {}  # when the pause of each unacked epoch began
-        self._published = self.status()  # at the last change that the history and the log show
+        self._recorded = self.status()  # at the last change that the history and the log show
         self.deadline: int | None = None  # when to call update() at the latest, in ns
-        self.update_metrics()
 
     def status(self) -> ColoStatus:
         """Thread-safe."""
         return self._policy.status(self._clock())
-
-    def update_metrics(self) -> None:
-        self._metrics.colo(self.status())
 
     @property
     def mirroring(self) -> bool:
@@ -132,7 +128,7 @@ class ColoDriver:
         if self._policy.vm_lost and not was_lost:
             log.error("%s", problems.VM_LOST.message)
             self._metrics.alarm()
-            self._publish()
+            self._record_change()
         if trigger is not None:
             failpoints.point("primary.vm-lost" if trigger is Trigger.VM_LOST else "primary.diverged")
             self._handle(e.CheckpointRequested(trigger))
@@ -157,7 +153,7 @@ class ColoDriver:
         if now >= self._next_request_ns and self._machine.peer_up and self._peer_supports_colo:
             self._next_request_ns = now + REQUEST_INTERVAL_NS
             self._control.send(ColoRequest(policy.attempt))
-        self._publish()
+        self._record_change()
         if (transfer_ns := policy.transfer_ns) != self._transfer_ns:
             if None in (transfer_ns, self._transfer_ns):
                 failpoints.point("primary.colo-started" if policy.active else "primary.colo-stopped")
@@ -232,13 +228,12 @@ class ColoDriver:
             self._policy.released(totals.since(self._counted))
             self._counted = totals
 
-    def _publish(self) -> None:
-        before, policy = self._published, self._policy
+    def _record_change(self) -> None:
+        before, policy = self._recorded, self._policy
         shown = before.reason, before.fallbacks, before.vm_lost_ns is not None
         if (policy.reason, policy.fallbacks, policy.vm_lost) == shown:
             return
-        self._published = status = self.status()
-        self._metrics.colo(status)
+        self._recorded = status = self.status()
         for event in history.events(before, status):
             self._record(event)
         if status.fallbacks > before.fallbacks:

@@ -7,7 +7,7 @@ Each call handles one batch of frames. Calls that block run on the *rollback* th
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final, assert_never
@@ -53,6 +53,7 @@ class GuestAccess:
     worker: ReplicaWorker
     replica_jobs: JobThread
     metrics: ReplicaMetrics
+    publishing: Callable[[], AbstractContextManager[None]]  # see GuestDriver._publishing()
 
 
 class SecondaryVmDriver:
@@ -81,12 +82,12 @@ class SecondaryVmDriver:
         self._vouched = 0  # the count of this comparison's last VOUCH
         self._interval_ns = 0  # see on_request()
         self._rollback_started_ns = 0
-        self._report = self.machine.report()  # the current state; readable from any thread
+        self._report = self.machine.report()  # the current state
         self._lost_since_ns = 0  # while `_report.lost`
         self._switchover_by_ns = 0  # see delays_switchover
 
     def status(self) -> SecondaryVmStatus | None:
-        """Return the state of the VM; None in Remus mode and after a failover. Thread-safe."""
+        """Return the state of the VM; None in Remus mode and after a failover."""
         report, replica = self._report, self._guest.machine
         lost = replica.session.vm_lost
         if replica.state in PROMOTED or not (self.machine.is_active or lost):
@@ -251,17 +252,18 @@ class SecondaryVmDriver:
     # ------------------------------------------------------------ events and instructions
 
     def _handle(self, event: colo.VmEvent, *, reply: bool = False) -> None:
-        for instruction in self.machine.handle(event):
-            self._execute(instruction)
-        before, report = self._report, self.machine.report()
-        if report != before:
-            if report.lost and not before.lost:
-                self._lost_since_ns = self._clock()
-            if report.problem and report.problem != before.problem:
-                log.warning("%s: %s", self._uuid, report.problem.message)
-            self._report = report
-        if self.machine.attempt is not None and (reply or report != before):
-            self._guest.send(report)
+        with self._guest.publishing():
+            for instruction in self.machine.handle(event):
+                self._execute(instruction)
+            before, report = self._report, self.machine.report()
+            if report != before:
+                if report.lost and not before.lost:
+                    self._lost_since_ns = self._clock()
+                if report.problem and report.problem != before.problem:
+                    log.warning("%s: %s", self._uuid, report.problem.message)
+                self._report = report
+            if self.machine.attempt is not None and (reply or report != before):
+                self._guest.send(report)
 
     def _execute(self, step: colo.VmInstruction) -> None:
         instance = self._instance

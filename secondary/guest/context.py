@@ -93,7 +93,8 @@ class DriverContext:
     clock: Clock
     image_exists: Callable[[str], bool]  # (UUID): whether an earlier process left an image file
     is_running: Callable[[str], bool | None]  # (UUID): whether the promoted guest runs here; None: unknown. May block
-    on_state: Callable[[StateChange], None]
+    publish: Callable[[str], None]  # (UUID): replaces the guest's snapshot
+    on_state: Callable[[StateChange], None]  # called after `publish`
     # (UUID, the guest's host): the other guests that a fence of this guest would stop too.
     neighbours: Callable[[str, HostIdentity], list[PeerLiveness]]
     check_vm_memory: Callable[[], str | None]  # why the secondary VMs of all guests do not fit into this host's memory

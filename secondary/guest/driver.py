@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.crash_report import EventTrace
+from checkpointd.daemon.status_snapshot import aged
 from checkpointd.ha.arbiter import RefusalCode
 from checkpointd.ha.fencing.base import FenceResult, NoFence
 from checkpointd.ha.ownership import Side
@@ -53,7 +55,7 @@ from checkpointd.wire import messages
 from checkpointd.wire.frames import Header, Kind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import ReplicaMetrics
@@ -130,25 +132,25 @@ class GuestDriver:
             alarm=self._raise_new_alarm,
         )
         self._flusher = DiskFlusher(
-            worker.disks, self._disk_jobs, synced=self._on_disks_synced, alarm=self._raise_alarm
+            worker.disks, self._disk_jobs, synced=self._receiver.on_disks_synced, alarm=self._raise_alarm
         )
         self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._on_volume_changed)
         self.freezer = VolumeFreezer(worker.disks, self._disk_jobs, link.post, clock)
         self._switchover = SwitchoverResponder(f"switchover-{uuid[:8]}", self.machine, link)
-        access = GuestAccess(self.machine, self.handle, self._send, worker, self._replica_jobs, metrics)
+        access = GuestAccess(
+            self.machine, self.handle, self._send, worker, self._replica_jobs, metrics, self._publishing
+        )
         self._colo = SecondaryVmDriver(uuid, access, link, clock, context.check_vm_memory)
         self._handover_ns = 0  # when the last HANDOVER was accepted
-        self._stall_reported = False
+        self._stall: Problem | None = None  # of the storage, at the last tick
         self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
-        self._alarm: Problem | None = None  # the last one, for status
         self._next_poll_ns: int | None = 0  # of the promoted guest; None: a poll is in progress
         self._failover_cause = "peer-timeout"  # for the metrics
         self._defect_since_ns = 0  # an operator's earlier override does not cover the replica's latest defect
-        metrics.state(str(self.machine.state))
-        metrics.follow_ready(lambda: not self.not_ready())
-        metrics.follow_split_brain(self._has_conflict)
-        metrics.follow_secondary_vm(self._colo.status, lambda: self.machine.promotes_vm)
+        self.peer_connected = False  # at the last punctual tick
+        self._in_event = False  # see _publishing()
+        self._changes: list[StateChange] = []  # since the last publication
 
     # ------------------------------------------------------------ queries
 
@@ -233,48 +235,78 @@ class GuestDriver:
             return None
         return messages.Refused(session, machine.term, "active", str(machine.reason))
 
-    def not_ready(self) -> Problem | None:
-        """Return why a guest that should be protected could not fail over now. Thread-safe."""
+    # ------------------------------------------------------------ the published state
+
+    @contextmanager
+    def _publishing(self) -> Iterator[None]:
+        """Publish the guest's state at the end of the outermost such block, because one event can cause others. Then
+        report the changes, so that `status` is never older than the log or the history.
+        """
+        if self._in_event:
+            yield
+            return
+        self._in_event = True
+        try:
+            yield
+            self._context.publish(self.uuid)
+        finally:
+            self._in_event = False
+            changes, self._changes = self._changes, []
+            for change in changes:
+                self._reporter.log_change(change)
+                self._context.on_state(change)
+
+    def build_status(self) -> ReplicaStatus:
+        """Return the status to publish."""
+        return self._reporter.status(
+            self._connections.hello,
+            self._liveness.detector,
+            self._clock(),
+            not_ready=self._not_ready(self._stall),
+            fence_problem=self._monitor.fence_problem,
+            secondary_vm=self._colo.status(),
+        )
+
+    def reduced_status(self, error: Problem) -> ReplicaStatus:
+        """Return the status to publish after an internal `error` in build_status()."""
+        return self._reporter.reduced_status(error)
+
+    def add_measurements(self, status: ReplicaStatus, age_ns: int) -> ReplicaStatus:
+        """See StatusSource."""
+        hello, vm = self._connections.hello, status.secondary_vm
+        return replace(
+            status,
+            epoch_age_ns=aged(status.epoch_age_ns, age_ns),
+            last_heartbeat_age_ns=aged(status.last_heartbeat_age_ns, age_ns),
+            secondary_vm=vm and replace(vm, lost_ns=aged(vm.lost_ns, age_ns)),
+            unverified=tuple(self._worker.unverified(hello.info)) if hello and status.state in REPLICATING else (),
+            replica_bytes=self._worker.nbytes,
+            disks=self._worker.disks.status(),
+            warm=self._worker.warm(),
+            host_dir=str(self._context.failover_log.records.host_dir.absolute()),
+        )
+
+    def unpublished_problem(self) -> Problem | None:
+        """See StatusSource."""
+        return self._not_ready(self._storage_stall())
+
+    def _not_ready(self, stall: Problem | None) -> Problem | None:
+        """Return why a guest that should be protected could not fail over now."""
         machine, state = self.machine, self.state
         abandoned = machine.peer.unreachable_ns and machine.committed is None
         if abandoned and state in (SecondaryState.SYNCING, SecondaryState.INVALIDATED):
             return None
-        if stall := self._storage_stall():
+        if stall:
             return stall
         if state not in READY_STATES or machine.session.resync_reason:
             return self._reporter.reason or machine.session.resync_reason
         return machine.session.vm_lost or self._monitor.problem() if state is SecondaryState.STANDBY else None
-
-    def status(self) -> ReplicaStatus:
-        """Return a snapshot of this guest. Thread-safe."""
-        hello = self._connections.hello
-        return replace(
-            self._reporter.status(hello, self._liveness.detector, self._clock()),
-            not_ready=self.not_ready(),
-            unverified=tuple(self._worker.unverified(hello.info)) if hello and self.state in REPLICATING else (),
-            replica_bytes=self._worker.nbytes,
-            disks=self._worker.disks.status(),
-            confirmable=self.machine.can_force,
-            handover=self.machine.handover,
-            host_dir=str(self._context.failover_log.records.host_dir.absolute()),
-            suspect=self.machine.suspect,
-            fence_problem=self._monitor.fence_problem,
-            alarm=self._alarm,
-            warm=self._worker.warm(),
-            secondary_vm=self._colo.status(),
-        )
 
     def _storage_stall(self) -> Problem | None:
         stall = self._worker.disks.stall
         return (
             Problem("storage-stalled", f"{problems.sentence(stall)} A failover would have to wait.") if stall else None
         )
-
-    def _has_conflict(self) -> bool:
-        try:
-            return self._context.failover_log.records.load(self.uuid).conflict is not None
-        except StateError:
-            return False  # not_ready() reports an unreadable record
 
     # ------------------------------------------------------------ messages from the primary
 
@@ -290,6 +322,10 @@ class GuestDriver:
 
     def on_control(self, peer: Peer, message: messages.Message) -> None:
         """Handle a control message of the current session."""
+        with self._publishing():
+            self._on_control(peer, message)
+
+    def _on_control(self, peer: Peer, message: messages.Message) -> None:
         session = self._session
         self._liveness.on_message()
         # Replies go to the connection of the last message, which is the supervisor's once the engine is dead. A late
@@ -401,6 +437,11 @@ class GuestDriver:
     # ------------------------------------------------------------ timers
 
     def tick(self, now_ns: int) -> None:
+        """Run the timers. This also publishes what has changed without an event."""
+        with self._publishing():
+            self._tick(now_ns)
+
+    def _tick(self, now_ns: int) -> None:
         unreachable_ns = self._tick_liveness(now_ns)
         self._receiver.tick()
         self._colo.tick()
@@ -429,7 +470,7 @@ class GuestDriver:
             return None
         if (stuck_ns := detector.stuck_for(now_ns)) and self.state is not SecondaryState.ENGINE_LOST:
             self._raise_alarm(primary_stuck(stuck_ns))
-        self._metrics.peer_connected(not unreachable_ns)
+        self.peer_connected = not unreachable_ns
         if unreachable_ns:
             self._receiver.yield_memory()
         return unreachable_ns
@@ -440,9 +481,9 @@ class GuestDriver:
         self._volume_monitor.tick(now_ns)
         stall = self._worker.disks.stall
         self._metrics.storage_stalled(stall.seconds if stall else 0)
-        if stall and not self._stall_reported and (problem := self._storage_stall()):
-            self._raise_alarm(problem)
-        self._stall_reported = stall is not None
+        before, self._stall = self._stall, self._storage_stall() if stall else None
+        if self._stall and not before:
+            self._raise_alarm(self._stall)
 
     def _drop_partial_copy(self) -> None:
         """Free the pages of an abandoned full sync for other guests."""
@@ -454,16 +495,17 @@ class GuestDriver:
     # ------------------------------------------------------------ events and instructions
 
     def handle(self, event: ev.SecondaryEvent) -> None:
-        before, defects = self.state, self.machine.defects
-        instructions = self.machine.handle(event)
-        if self.machine.defects != defects:
-            self._defect_since_ns = self._clock()
-        self.trace.record(event, instructions, self.state)
-        for instruction in instructions:
-            self._execute(instruction)
-        if self.state is not before:
-            self._on_state_change(before, self.state)
-        self._colo.follow()
+        with self._publishing():
+            before, defects = self.state, self.machine.defects
+            instructions = self.machine.handle(event)
+            if self.machine.defects != defects:
+                self._defect_since_ns = self._clock()
+            self.trace.record(event, instructions, self.state)
+            for instruction in instructions:
+                self._execute(instruction)
+            if self.state is not before:
+                self._on_state_change(before, self.state)
+            self._colo.follow()
 
     def _on_state_change(self, before: SecondaryState, after: SecondaryState) -> None:
         detector, now_ns = self._liveness.detector, self._clock()
@@ -471,9 +513,8 @@ class GuestDriver:
         started = before is SecondaryState.PROMOTING and after is SecondaryState.ACTIVE
         duration_ns = now_ns - self._handover_ns if self.machine.handover else idle_ns
         self._switchover.report()
-        self._metrics.state(str(after))
-        change = self._reporter.report_change(before, None if idle_ns is None else time.time() - idle_ns / 1e9)
-        self._context.on_state(replace(change, duration_ns=duration_ns) if started else change)
+        change = self._reporter.on_change(before, None if idle_ns is None else time.time() - idle_ns / 1e9)
+        self._changes.append(replace(change, duration_ns=duration_ns) if started else change)
         if after is SecondaryState.ENGINE_LOST:
             self._failover_cause = "engine-lost"
         elif after is SecondaryState.STANDBY:
@@ -685,12 +726,13 @@ class GuestDriver:
             self._raise_alarm(problem)
 
     def _raise_alarm(self, problem: Problem) -> None:
-        self._alarm = problem = self._reporter.named(problem)
-        self._metrics.alarm()
-        log.error("%s: %s", self.label, problem)
+        with self._publishing():
+            self._reporter.alarm = problem = self._reporter.named(problem)
+            self._metrics.alarm()
+            log.error("%s: %s", self.label, problem)
 
     def _raise_new_alarm(self, problem: Problem) -> None:
-        if self._reporter.named(problem) != self._alarm:
+        if self._reporter.named(problem) != self._reporter.alarm:
             self._raise_alarm(problem)
 
     # ------------------------------------------------------------ results of jobs
@@ -712,20 +754,17 @@ class GuestDriver:
         if problem:
             self._raise_alarm(problem)
         else:
+            self._context.publish(self.uuid)
             log.info("%s: This host is ready for failover.", self.label)
 
     def _on_image_synced(self, problem: Problem | None) -> None:
         if problem:
             self.handle(ev.ReplicaDamaged(problem))
 
-    def _on_disks_synced(self) -> None:
-        self._metrics.disks(self._worker.disks.status())
-        self._receiver.on_disks_synced()
-
     def _on_volume_changed(self, problem: Problem) -> None:
         if self.state in REPLICATING:
             self.handle(ev.ReplicaDamaged(problem))
-        elif problem.message not in str(self._alarm):  # the alarm of a failed failover quotes it
+        elif problem.message not in str(self._reporter.alarm):  # the alarm of a failed failover quotes it
             self._raise_alarm(problem)
 
     # ------------------------------------------------------------ commands
@@ -778,9 +817,7 @@ class GuestDriver:
     def scan_disks(self, record: Ownership) -> None:
         """Read the state in which an earlier process left the guest's volumes, for status."""
         disks = self._worker.disks
-        self._replica_jobs.submit(
-            lambda: disks.load_stored_state(record.name, record.replicas), lambda _: self._metrics.disks(disks.status())
-        )
+        self._replica_jobs.submit(lambda: disks.load_stored_state(record.name, record.replicas), ignore_result)
 
     def may_exit(self, *, may_request: bool) -> bool:
         """Advance the daemon's shutdown (see ev.ExitRequested), and return whether this guest allows the exit."""
@@ -857,5 +894,6 @@ class GuestDriver:
 
     def report_restart(self, cause: Problem) -> None:
         """Report the end of the quarantine that `cause` had begun."""
-        self._alarm = cause
-        self._on_state_change(SecondaryState.QUARANTINED, self.state)
+        with self._publishing():
+            self._reporter.alarm = cause
+            self._on_state_change(SecondaryState.QUARANTINED, self.state)

@@ -31,10 +31,12 @@ CHECK_PENDING: Final = Problem(
 
 
 class BackgroundCheck:
-    """Runs a check that may hang on a new thread each time, never twice concurrently, and keeps the last result."""
+    """Runs a check that may hang on a new thread each time, and never twice concurrently."""
 
-    def __init__(self, name: str, check: Callable[[], Problem | None], on_change: Callable[[], None]) -> None:
-        """`on_change` is called on the check's thread when the result changes."""
+    def __init__(
+        self, name: str, check: Callable[[], Problem | None], on_change: Callable[[Problem | None], None]
+    ) -> None:
+        """`on_change` is called on the check's thread with each result that differs from the last."""
         self._call = BackgroundCall(name)
         self._check = check
         self._on_change = on_change
@@ -47,8 +49,8 @@ class BackgroundCheck:
             self._started_ns = now_ns
             self._call.start(self._run)
 
-    def problem(self, now_ns: int) -> Problem | None:
-        """Return the last result, or that the current check hangs."""
+    def hung(self, now_ns: int) -> Problem | None:
+        """Return a problem if the current check hangs."""
         elapsed_ns = now_ns - self._started_ns
         if self._call.running and elapsed_ns > CHECK_HUNG_NS:
             return Problem(
@@ -57,7 +59,7 @@ class BackgroundCheck:
                 "hang too.",
                 "Check this host's file systems and its fence devices.",
             )
-        return self._result
+        return None
 
     def close(self) -> None:
         self._call.wait(CLOSE_TIMEOUT)
@@ -76,7 +78,7 @@ class BackgroundCheck:
             )
         if result != self._result:
             self._result = result
-            self._on_change()
+            self._on_change(result)
 
 
 class FailoverMonitor:
@@ -103,9 +105,8 @@ class FailoverMonitor:
         self._fencer_jobs = fencer_jobs
         self._clock = clock
         self._report = report
-        self._background: BackgroundCheck = BackgroundCheck(
-            name, self._check, lambda: post(lambda: report(self._background.problem(clock())))
-        )
+        self._background = BackgroundCheck(name, self._check, lambda result: post(lambda: self._on_checked(result)))
+        self._result: Problem | None = CHECK_PENDING  # of the background check; changes together with its alarm
         self._info: DomainInfo | None = None
 
     def start_session(self, info: DomainInfo, address: str) -> None:
@@ -129,7 +130,7 @@ class FailoverMonitor:
 
     def problem(self) -> Problem | None:
         """Return why a failover would fail now."""
-        return self.fence_problem or self._background.problem(self._clock()) or self._worker.problem()
+        return self.fence_problem or self._background.hung(self._clock()) or self._result or self._worker.problem()
 
     def close(self) -> None:
         self._background.close()
@@ -141,9 +142,13 @@ class FailoverMonitor:
 
     def _on_fence_checked(self, problem: Problem | None) -> None:
         self.due_ns = self._clock() + CHECK_INTERVAL_NS
-        if problem and problem != self.fence_problem:
+        before, self.fence_problem = self.fence_problem, problem
+        if problem and problem != before:
             self._report(problem)
-        self.fence_problem = problem
+
+    def _on_checked(self, result: Problem | None) -> None:
+        self._result = result
+        self._report(result)
 
     def _check(self) -> Problem | None:
         """Test the fence and this host's resources. May hang."""

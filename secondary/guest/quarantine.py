@@ -81,8 +81,8 @@ class Quarantine:
         session = self._driver.session if self._driver and self._phase is not _Phase.CLOSED else None
         return session[1].info.ram_pages if session else 0
 
-    def status(self) -> ReplicaStatus:
-        """Thread-safe."""
+    def build_status(self) -> ReplicaStatus:
+        """Return the status to publish."""
         reason = self.reason
         return ReplicaStatus(
             uuid=self.uuid,
@@ -95,6 +95,14 @@ class Quarantine:
             term=self._driver.machine.term if self._driver else 0,
             host_dir=str(self._records.host_dir.absolute()),
         )
+
+    def add_measurements(self, status: ReplicaStatus, age_ns: int) -> ReplicaStatus:
+        """See StatusSource. A quarantine has no measurements."""
+        return status
+
+    def unpublished_problem(self) -> Problem | None:
+        """See StatusSource."""
+        return self.reason
 
     # ------------------------------------------------------------ the primary
 

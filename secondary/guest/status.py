@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import StateChange, utc
-from checkpointd.daemon.status import ReplicaStatus
+from checkpointd.daemon.status import ReplicaStatus, SecondaryVmStatus
 from checkpointd.secondary.machine import PROMOTED, SecondaryState
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.problem import Problem
@@ -34,7 +34,7 @@ def primary_stuck(idle_ns: int) -> Problem:
 
 
 class GuestReporter:
-    """Written by the guest's driver, and readable from any thread."""
+    """Describes the guest's state and its changes, for its driver to publish."""
 
     def __init__(
         self,
@@ -53,8 +53,8 @@ class GuestReporter:
         self.acked_ns: int | None = None  # of the last epoch, by the driver's clock
         self.in_colo_mode = False  # the last session's primary has requested a secondary VM
         self._clock = clock
+        self.alarm: Problem | None = None  # the last one
         self._machine = machine
-        self._reported = machine.state  # for status(); follows the machine once a transition is complete
         self._epoch = unfinished.epoch if unfinished else None
         self._promotion: Problem | None = None  # describes the failover while the guest runs here
         self._promoted_copy: str | None = None  # as in ReplicaStatus
@@ -84,10 +84,19 @@ class GuestReporter:
         """Return `problem` with the guest's name, which the state machine does not have, in its commands."""
         return problem.for_guest(self.name or self.uuid)
 
-    def status(self, hello: Hello | None, detector: FailureDetector | None, now: int) -> ReplicaStatus:
-        """Return the guest's fields for `checkpointd status`. `now` is by the driver's clock."""
+    def status(
+        self,
+        hello: Hello | None,
+        detector: FailureDetector | None,
+        now: int,
+        *,
+        not_ready: Problem | None = None,
+        fence_problem: Problem | None = None,
+        secondary_vm: SecondaryVmStatus | None = None,
+    ) -> ReplicaStatus:
+        """Return the guest's status without its measurements. `now` is by the driver's clock."""
         machine, info = self._machine, hello.info if hello else None
-        state = self._reported  # read once: another thread changes it
+        state = machine.state
         over = state in (*PROMOTED, SecondaryState.INVALIDATED)
         idle_ns = detector.idle_for(now) if detector else 0
         reason = self.reason or (primary_stuck(idle_ns) if idle_ns else None)
@@ -98,6 +107,13 @@ class GuestReporter:
             state=str(state),
             since=self.since,
             reason=reason,
+            not_ready=not_ready,
+            alarm=self.alarm,
+            fence_problem=fence_problem,
+            suspect=machine.suspect,
+            confirmable=machine.can_force,
+            handover=machine.handover,
+            secondary_vm=secondary_vm,
             peer=self.address or None,
             epoch_age_ns=now - self.acked_ns if self.acked_ns and machine.committed and not over else None,
             interval_ns=hello.interval_ns if hello and not over else None,
@@ -113,9 +129,25 @@ class GuestReporter:
             promoted_copy=self._promoted_copy if state is SecondaryState.ACTIVE else None,
         )
 
-    def report_change(self, before: SecondaryState, last_contact: float | None) -> StateChange:
-        """Log and return the change from `before` to the current state. Retries of a failover are logged at DEBUG.
-        `last_contact`: the Unix time of the primary's last message, if any.
+    def reduced_status(self, error: Problem) -> ReplicaStatus:
+        """Return what the agent and `failover --force` need, after an internal `error` in the full status."""
+        machine = self._machine
+        return ReplicaStatus(
+            uuid=self.uuid,
+            domain=self.name or None,
+            state=str(machine.state),
+            since=self.since,
+            not_ready=error,
+            term=machine.term,
+            committed_epoch=machine.committed,
+            confirmable=machine.committed is not None and machine.peer.unreachable_ns > 0,
+            handover=machine.session.handover is not None and machine.session.handover == machine.committed,
+            suspect=machine.suspect or machine.session.outdated,
+        )
+
+    def on_change(self, before: SecondaryState, last_contact: float | None) -> StateChange:
+        """Return the change from `before` to the current state. `last_contact`: the Unix time of the primary's last
+        message, if any.
         """
         state, reason = self._machine.state, self._machine.reason
         reason = reason and self.named(reason)
@@ -129,14 +161,18 @@ class GuestReporter:
         if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
             self._promotion = reason = self._describe_promotion(last_contact)
             self._promoted_copy = self._machine.session.copy
-            log.warning("%s: %s The guest is not protected now.%s", self.label, reason, runbook.advice(state))
-        else:
-            level = logging.DEBUG if repeated else logging.INFO
-            why = f": {reason}" if reason else ""
-            log.log(level, "%s: %s -> %s%s%s", self.label, before, state, why, runbook.advice(state))
-        self._reported = state
         text, code = str(reason or ""), reason.code if reason else None
         return StateChange("secondary", self.name, self.uuid, before, state, text, self.since, not repeated, code)
+
+    def log_change(self, change: StateChange) -> None:
+        """Log a result of on_change(). Retries of a failover are logged at DEBUG."""
+        advice = runbook.advice(change.state)
+        if (change.before, change.state) == (SecondaryState.PROMOTING, SecondaryState.ACTIVE):
+            log.warning("%s: %s The guest is not protected now.%s", self.label, change.reason, advice)
+        else:
+            level = logging.INFO if change.recorded else logging.DEBUG
+            why = f": {change.reason}" if change.reason else ""
+            log.log(level, "%s: %s -> %s%s%s", self.label, change.before, change.state, why, advice)
 
     def _is_retry(self, state: SecondaryState, reason: Problem | None) -> bool:
         logged_at = self._failure_logged_at

@@ -317,7 +317,6 @@ class EpochReceiver:
         if isinstance(event, ev.CommitDone):
             self._metrics.committed(event.commit_ns)
             self._metrics.audited(event.audited, len(event.mismatches))
-            self._metrics.replica_bytes(self._worker.nbytes)
         self._handle(event)
         self._metrics.lag(len(self._machine.pending))
         if not self._prepared and self._machine.state is SecondaryState.STANDBY:

@@ -126,7 +126,7 @@ def test_matching_output_needs_no_checkpoint_and_a_divergence_needs_one(start: C
     for verb in ("incr", "save") * 10:
         colo.request(verb, "n")
     assert colo.engine.epoch == epoch, (colo.engine.service.status().early_epochs, colo.status)
-    assert colo.driver.status().copy_to_promote == "secondary-vm"
+    assert colo.secondary.status(colo.guest).copy_to_promote == "secondary-vm"
 
     colo.request("random")
     colo.wait_for_rollback()

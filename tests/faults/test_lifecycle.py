@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon.status import PrimaryStatus, unsafe_settings
+from checkpointd.daemon.status import unsafe_settings
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
@@ -61,6 +61,8 @@ def test_dropped_output_raises_one_alarm_per_burst(
     _, _, engine = pair.protected()
 
     def alarms() -> float:
+        engine.settle()  # this iteration may have published before the alarm
+        engine.settle()
         return value_of(engine.metrics, "alarms_total")
 
     before, raised = alarms(), []
@@ -279,7 +281,7 @@ def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
         until(lambda: guest.step > start + 2000, "all its pages rewritten")
     engine.committed()
     assert value_of(engine.metrics, "epochs_total", result="too-large")
-    assert engine.machine.state == "protected"
+    assert engine.settle().state == "protected"
     assert secondary.replica(guest).equal
 
 
@@ -357,7 +359,7 @@ def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
     assert engines[1].thread.ending is not None or not engines[1].thread.over
     for guest, engine in ((guests[0], engines[0]), (guests[2], engines[2])):
         engine.committed()
-        assert engine.machine.state == "protected"
+        assert engine.settle().state == "protected"
         assert secondary.state(guest) == "standby"
         assert secondary.replica(guest).equal
 
@@ -435,9 +437,9 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair)
     engine.wait("protected")
     engine.committed()
     guest.kill()
-    secondary.wait(guest, "failed")
-    assert "--fence-command" in secondary.alarm(guest)
-    assert "The primary is not fenced" in secondary.alarm(guest)
+    alarm = str(secondary.wait(guest, "failed").alarm)
+    assert "--fence-command" in alarm
+    assert "The primary is not fenced" in alarm
     secondary.service.stop()
     until(lambda: secondary.driver(guest).machine.exit.logged, "the warning about the only copy")
     assert not secondary.thread.over
@@ -474,20 +476,3 @@ def test_daemon_crash_writes_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatc
         report = (pair.directory / "state" / f"failure-{role}.txt").read_text()
         for part in ("ZeroDivisionError: planted", f"last events of {guest.info.name}", event, "Current thread"):
             assert part in report, part
-
-
-def test_status_before_protected_is_announced_shows_no_stale_duration(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The loop performs the instructions of a new state before it announces the state. `status` may run in between."""
-    seen: list[tuple[float, PrimaryStatus]] = []
-    announce = service.PrimaryService._publish_state
-
-    def status_first(engine: service.PrimaryService, before: Any) -> None:
-        seen.append((time.time(), engine.status()))
-        announce(engine, before)
-
-    monkeypatch.setattr(service.PrimaryService, "_publish_state", status_first)
-    pair.engine(pair.guest(), pair.secondary())
-    until(lambda: any(status.state == "protected" for _, status in seen), "protection")
-    assert all(status.since >= now for now, status in seen)

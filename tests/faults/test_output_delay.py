@@ -98,9 +98,7 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(
     assert engine.thread.ending.exit_code == UnsupportedGuestError.exit_code
     assert "on the network" in str(engine.thread.ending.reason)
     assert not toolstack.query(guest.info).buffering
-    assert secondary.driver(guest).machine.committed is None, (
-        "the replica must be invalid before the request is released"
-    )
+    assert secondary.status(guest).committed_epoch is None, "the replica must be invalid before the request is released"
 
 
 def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_path: Path) -> None:

@@ -115,9 +115,10 @@ def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, plante
     if planted:
         reducer.compress = twice  # type: ignore[method-assign]  # the plant
     engine.committed()
+    guest.wait_step()  # an epoch without pages has no delta
     engine.committed()
     assert secondary.replica(guest).equal
-    assert engine.machine.state == "protected"
+    assert engine.settle().state == "protected"
     refused = value_of(secondary.metrics, "delta_parts_rejected_total", uuid=guest.info.uuid)
     assert_detected("refused" if refused else "", planted)
 
@@ -174,7 +175,7 @@ def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bo
     engine.gate.let_go()
     if planted:
         until(lambda: secondary.alarm(guest), "the secondary's alarm")
-        assert held not in (secondary.driver(guest).machine.committed, engine.acked)
+        assert held not in (secondary.status(guest).committed_epoch, engine.acked)
     else:
         engine.committed()
     assert_detected(secondary.alarm(guest) or secondary.replica(guest).difference, planted)
@@ -398,7 +399,7 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
     until(lambda: _arrived(driver._receiver.assembler, held), "its pages on the secondary")
     guest.kill()
     found = ""
-    if secondary.wait(guest, "active", "failed") == "failed":
+    if secondary.wait(guest, "active", "failed").state == "failed":
         found = secondary.alarm(guest)
         assert "torn" in found
         secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
@@ -427,7 +428,7 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     engine.committed()
     found = secondary.replica(guest).difference
     guest.kill()
-    failed = secondary.wait(guest, "active", "failed") == "failed"
+    failed = secondary.wait(guest, "active", "failed").state == "failed"
     if failed:
         assert "its device state does not match its memory" in secondary.alarm(guest)
         secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever

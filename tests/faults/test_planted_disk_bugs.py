@@ -166,7 +166,7 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     engine.gate.hold(lambda header: in_resync())
     until(in_resync, "the resync")
     guest.kill()
-    # A failed failover is retried, and its alarm follows the state. The published states are not affected by either.
+    # A failed failover is retried, so a poll of the current state could miss it.
     until(lambda: {"failed", "active"} & {*secondary.states} or _has_no_replica(secondary, guest), "a decision")
     found = secondary.alarm(guest) if "failed" in secondary.states else ""
     assert secondary.state(guest) != "active"
@@ -175,5 +175,5 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
 
 
 def _has_no_replica(secondary: Secondary, guest: Guest) -> bool:
-    timed_out = getattr(secondary.driver(guest).status().reason, "code", None) in ("peer-timeout", "sync-interrupted")
-    return timed_out and secondary.state(guest) == "syncing"
+    status = secondary.status(guest)
+    return status.state == "syncing" and getattr(status.reason, "code", None) in ("peer-timeout", "sync-interrupted")

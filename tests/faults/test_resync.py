@@ -116,7 +116,7 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
         link.mute = True
         with monkeypatch.context() as patch:
             patch.setattr(machine, "FULL_SYNC_TIMEOUT_FACTOR", 0)  # the timeout expires immediately
-            until(lambda: engine.machine.state != "syncing", "the engine's timeout")
+            until(lambda: engine.service.status().state != "syncing", "the engine's timeout")
     else:
         engine.gate.let_go = lambda: None  # type: ignore[method-assign]  # nothing more may leave
         engine.stop()
@@ -152,10 +152,7 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     until(
         lambda: value_of(secondary.metrics, "disks_resynced_bytes", uuid=guest.info.uuid) > STOP * 3 // 4, "the resync"
     )
-    until(  # this gauge is set after the other one
-        lambda: value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow,
-        "the state of the undo log",
-    )
+    assert value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid) == overflow
     volume = secondary.volume(guest)
     host_dir = EmbeddedHypervisor("secondary", guest.run_dir).records(pair.directory / "state").host_dir
     guest.kill()
@@ -164,7 +161,7 @@ def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     secondary = pair.secondary(**OPTIONS)
 
     def reports(state: str, *, alert: bool) -> bool:
-        disks = secondary.driver(guest).status().disks
+        disks = secondary.status(guest).disks
         overflowed = value_of(secondary.metrics, "disks_undo_log_overflowed", uuid=guest.info.uuid)
         return (disks and disks.state, overflowed) == (state, alert)
 

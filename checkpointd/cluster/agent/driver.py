@@ -1,7 +1,8 @@
 """The driver of the reconciler: it collects the View, and executes the actions (docs/design/agent.md).
 
 One thread owns all state and never blocks. etcd, this host and each peer are polled by a dedicated thread, and each
-action runs in one. They pass their results to the agent's thread as calls in a queue.
+action runs in one. They pass their results to the agent's thread as calls in a queue. After each step it
+publishes one snapshot, from which `status`, the metrics and the replies to other hosts are derived.
 """
 
 from __future__ import annotations
@@ -71,12 +72,23 @@ class AgentStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class _Published:
+class _EncodedReport:
     """The report that other hosts get, prepared once per change."""
 
     report: HostReport
     encoded: Any
     digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """The agent between two steps."""
+
+    state: ClusterState
+    quorum: bool = False
+    own: _EncodedReport | None = None  # None: this host cannot be observed
+    reports: Mapping[HostId, HostReport] = field(default_factory=dict)  # of the peers that are up
+    running: Mapping[str, a.Action] = field(default_factory=dict)  # by UUID
 
 
 class Agent(Closing):
@@ -99,7 +111,9 @@ class Agent(Closing):
     ) -> None:
         self._options, self._host = options, host
         self._store, self._local, self._metrics = store, local, metrics
-        self._events = EventLog(record)
+        self._record = record
+        self._changes: list[StateChange] = []  # for the history, since the last publication
+        self._events = EventLog(self._changes.append)
         self._reconciler = Reconciler()
         self._keys = KeyStore(options.state_dir / "keys")
         self._tick = itertools.count(1).__next__  # orders the events of all threads
@@ -110,7 +124,7 @@ class Agent(Closing):
         self._quorum = False
         self._read_began = 0  # the tick of the last read
         self._observed: HostReport | None = None  # None: this host cannot be observed, so nothing is decided
-        self._published: _Published | None = None
+        self._snapshot = _Snapshot(state)
         self._peers: Mapping[HostId, Peer] = {}
         self._reports: Mapping[HostId, HostReport] = {}
         self._running: Mapping[str, a.Action] = {}  # by UUID
@@ -153,21 +167,23 @@ class Agent(Closing):
         self._signal.set()
 
     def status(self) -> AgentStatus:
-        hosts = self._cache.state.hosts
+        snapshot = self._snapshot
+        hosts = snapshot.state.hosts
         return AgentStatus(
-            quorum=self._quorum,
-            report=self._published.report if self._published else None,
-            peers={hosts[host].name: report for host, report in self._reports.items() if host in hosts},
-            actions={uuid: type(action).__name__ for uuid, action in self._running.items()},
+            quorum=snapshot.quorum,
+            report=snapshot.own.report if snapshot.own else None,
+            peers={hosts[host].name: report for host, report in snapshot.reports.items() if host in hosts},
+            actions={uuid: type(action).__name__ for uuid, action in snapshot.running.items()},
         )
 
     def summary(self) -> ClusterSummary:
         """Summarize the cluster from the last polls."""
-        own = {self._host.id: self._published.report} if self._published else {}
-        return summarize(self._cache.state, {**self._reports, **own}, EtcdSummary(quorum=self._quorum))
+        snapshot = self._snapshot
+        own = {self._host.id: snapshot.own.report} if snapshot.own else {}
+        return summarize(snapshot.state, {**snapshot.reports, **own}, EtcdSummary(quorum=snapshot.quorum))
 
     def _report(self, known: str = "") -> Any:
-        published = self._published
+        published = self._snapshot.own
         if published is None:
             raise ClusterError(f"The agent of {self._host.name} has no report of its host. If this lasts, see its log.")
         return None if known == published.digest else published.encoded
@@ -222,6 +238,7 @@ class Agent(Closing):
                 self._inbox.get()()
             if self._observed and not self._stopping:
                 self._step(self._observed)
+            self._publish()
 
     @property
     def _factor(self) -> int:
@@ -237,7 +254,6 @@ class Agent(Closing):
         actions = self._reconciler.step(view, self._now(), {*self._running, *self._unobserved})
         for action in self._confirmed(actions):
             self._start(action)
-        self._publish(observed)
         # A removed host first stops its stale domains. A frozen etcd may only have lost this host's entry.
         is_removed = self._quorum and not state.frozen and self._host.id not in state.hosts
         if is_removed and not (actions or self._running or self._unobserved):
@@ -264,8 +280,18 @@ class Agent(Closing):
         self._unconfirmed = waiting
         return ready
 
-    def _publish(self, observed: HostReport) -> None:
-        """Add the reconciler's problems to this host's report. If it has changed, wake the hosts that it concerns."""
+    def _publish(self) -> None:
+        """Replace the snapshot. Then wake the hosts that a change concerns, and add the events to the history."""
+        old, new = self._snapshot.own, self._own_report(self._observed) if self._observed else None
+        self._snapshot = _Snapshot(self._cache.state, self._quorum, new, self._reports, self._running)
+        if new and new is not old:
+            self._notify_change(old.report if old else None, new.report)
+        for change in self._changes:
+            self._record(change)
+        self._changes.clear()
+
+    def _own_report(self, observed: HostReport) -> _EncodedReport:
+        """Add the reconciler's problems to this host's report. Return the published object if nothing has changed."""
         guests = dict(observed.guests)
         for uuid, guest in observed.guests.items():
             problem = guest.problem
@@ -274,16 +300,18 @@ class Agent(Closing):
                 self._events.problem(self._cache.state, uuid, problem)
             if problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem)
-        old, new = self._published.report if self._published else None, replace(observed, guests=guests)
-        if new == old:
-            return
+        old, new = self._snapshot.own, replace(observed, guests=guests)
+        if old and old.report == new:
+            return old
         encoded = codec.encode(new)
-        self._published = _Published(new, encoded, digest(encoded))
+        return _EncodedReport(new, encoded, digest(encoded))
+
+    def _notify_change(self, old: HostReport | None, new: HostReport) -> None:
         if old is None or old.secondary_ready != new.secondary_ready:
             self._notify(self._peers)
             return
-        for uuid in {*old.guests, *guests}:
-            if old.guests.get(uuid) != guests.get(uuid):
+        for uuid in {*old.guests, *new.guests}:
+            if old.guests.get(uuid) != new.guests.get(uuid):
                 self._notify(self._concerned(uuid))
 
     def _concerned(self, uuid: str) -> set[HostId | None]:
@@ -424,7 +452,6 @@ class Agent(Closing):
     def _on_observed(self, began: int, report: HostReport | None) -> None:
         old, self._observed = self._observed, report
         if report is None:
-            self._published = None
             return
         self._unobserved = {uuid: ended for uuid, ended in self._unobserved.items() if ended > began}
         if not (old and old.secondary_ready and report.secondary_ready):

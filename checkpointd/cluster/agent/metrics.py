@@ -51,6 +51,7 @@ class AgentMetrics(Metrics):
         self.blocked_guests: Callable[[], list[tuple[str, str]]] = list  # name and UUID; called at each scrape
         self._summary: Callable[[], ClusterSummary | None] = lambda: None
         self._members: Callable[[], Mapping[str, bool]] = dict
+        self.registry.register(self)  # before the counters, so that none in a scrape is older than its summary
         self._requests = self._seconds(
             "cluster_etcd_request", "Duration of this agent's requests to etcd, including failed ones.", ETCD_SECONDS
         )
@@ -61,7 +62,6 @@ class AgentMetrics(Metrics):
             "result",
         )
         self._failures = self._counter("cluster_action_failures", "Actions of this agent that have failed.", "action")
-        self.registry.register(self)
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {"role": "agent", **labels}

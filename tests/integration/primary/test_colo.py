@@ -54,7 +54,7 @@ def start(pair: Pair) -> tuple[Any, Engine]:
 
 def await_colo(engine: Engine) -> None:
     until(lambda: engine.machine.scheduler.next_start - engine.machine._now > HOUR // 2, "the long interval")
-    until(lambda: engine.machine.in_flight == 0, "the last ack")
+    until(lambda: engine.settle().in_flight == 0, "the last ack")
 
 
 def await_reason(engine: Engine, code: str) -> None:

@@ -186,7 +186,7 @@ def test_arena_larger_than_receive_buffer_aborts_protection(pair: Pair) -> None:
     assert engine.thread.ending is not None
     assert engine.thread.ending.reason.code == "receive-buffer-too-small"
     assert secondary.state(guest) == "invalidated"
-    assert "a checkpoint can take" in str(secondary.driver(guest).machine.reason)
+    assert "a checkpoint can take" in str(secondary.status(guest).reason)
 
 
 def test_arena_larger_than_receive_buffer_invalidates_previous_replica(pair: Pair) -> None:

@@ -290,7 +290,7 @@ def test_missing_failover_requirement_is_reported_in_advance(
     for component in (lab.secondary.fence, lab.secondary.hypervisor):
         component.problem = "the command is gone"
         until(lambda: "the command is gone" in str(lab.secondary.service.not_ready()), "that it is not ready")
-        until(lambda: "the command is gone" in problem_text(lab.secondary.domain()["alarm"]), "the alarm")
+        assert "the command is gone" in problem_text(lab.secondary.domain()["alarm"])
         component.problem = ""
         until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
     with monkeypatch.context() as full:

@@ -287,10 +287,18 @@ def test_error_in_switchover_leaves_the_guest_on_one_host(
 
 
 @pytest.mark.parametrize(
-    ("path", "replacement"), [("status", bug), ("not_ready", bug), ("_colo.status", bug), ("_worker.warm", object)]
+    ("path", "replacement"),
+    [
+        ("build_status", bug),
+        ("add_measurements", bug),
+        ("_not_ready", bug),
+        ("_colo.status", bug),
+        ("_worker.warm", object),
+    ],
 )
 def test_error_in_status_or_metrics_keeps_the_replica(guest: Guest, path: str, replacement: object) -> None:
     guest.plant(path, replacement)
+    guest.secondary.settle()
     assert guest.secondary.domain()["not_ready"]["code"] == "internal-error"
     assert any("Internal error" in line for line in guest.service.not_ready())
     guest.send_epoch()

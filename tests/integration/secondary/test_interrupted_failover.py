@@ -164,7 +164,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
         back = scene.engine(8)
         try:
             back.wait(m.HelloAck)
-            assert secondary.service.status().domains[0].state == SecondaryState.SYNCING
+            wait_alarm(secondary, SecondaryState.SYNCING)
             back.protect(5)
             until(lambda: not secondary.service.not_ready(), "ready")
             assert back.control.send(m.Invalidate("stopped"))  # otherwise closing the engine would cause a failover

@@ -447,13 +447,15 @@ def test_unexpected_error_in_strict_mode_ends_daemon(lab: SecondaryLab) -> None:
 def test_restorer_problem_is_not_ready_but_acks_continue(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
     """A failure of the restorer, such as of its prepared domain, does not invalidate the replica."""
     engine = lab.engine().protect()
-    lab.secondary.wait_state(SecondaryState.STANDBY)  # COMMITTED is sent before the state is reported
+    lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
     worker = lab.secondary.service._drivers[INFO.uuid]._worker
     monkeypatch.setattr(worker, "problem", lambda: Problem("warm-failed", "xl has taken in no epoch in 2 tries"))
+    lab.secondary.settle()
     assert lab.secondary.service.not_ready() == [f"g ({INFO.uuid}): standby: xl has taken in no epoch in 2 tries"]
     engine.protect(2)
     monkeypatch.undo()
+    lab.secondary.settle()
     assert lab.secondary.service.not_ready() == []
 
 

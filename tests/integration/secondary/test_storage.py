@@ -209,6 +209,7 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
     with hanging(monkeypatch, volume):
         commit(engine, 3, written(0, 0, Y, 3))
         await_echo(engine, lambda echo: echo.stalled)
+        until(lambda: "has hung" in problem_text(lab.secondary.domain()["alarm"]), "the alarm")
         assert f"I/O to {volume} has hung" in problem_text(lab.secondary.domain()["not_ready"])
         commit(engine, 4, written(0, 512, Y, 4))
         engine.close()

@@ -7,6 +7,7 @@ time of the next checkpoint (`Engine.no_epochs`).
 
 from __future__ import annotations
 
+import queue
 import shutil
 import socket
 import threading
@@ -54,12 +55,13 @@ from tests.support import DISK_JOURNAL
 from tests.support.clock import SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
+from tests.support.rigs.published import SecondaryObserver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from checkpointd.daemon.history import StateChange
+    from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
     from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
     from checkpointd.secondary.guest.driver import GuestDriver
@@ -281,15 +283,11 @@ class Secondary:
                 metrics=self.metrics,
             )
             self.states: list[str] = []
-            self._published: dict[str, str] = {}  # the last of `states` for each guest, by UUID
-            self.service.on_state = self._on_state
+            self.service.on_state = lambda change: self.states.append(change.state)
             self.thread = _Thread("secondary", self.service.run)
+            self._observer = SecondaryObserver(self.service, self.thread._thread)
             self.thread.start()
             self._stack = stack.pop_all()
-
-    def _on_state(self, change: StateChange) -> None:
-        self.states.append(change.state)
-        self._published[change.uuid] = str(change.state)
 
     @property
     def ports(self) -> tuple[int, int]:
@@ -301,25 +299,25 @@ class Secondary:
     def acks(self, guest: Guest) -> Acks:
         return Acks(self.driver(guest))
 
+    def status(self, guest: Guest) -> ReplicaStatus:
+        """See SecondaryObserver.status()."""
+        status = self._observer.status(guest.info.uuid)
+        assert status is not None, f"the secondary has no such guest; its states were {self.states}"
+        return status
+
     def state(self, guest: Guest) -> str:
-        return str(self.driver(guest).machine.state)
-
-    def wait(self, guest: Guest, *states: str) -> str:
-        """Wait for one of these states, and for the instructions of its transition, such as an alarm. Return that
-        state, which may have ended since.
-        """
-        uuid, state = guest.info.uuid, ""
-
-        def reached() -> bool:
-            nonlocal state
-            state = self.state(guest) if uuid in self.service._drivers else ""
-            return state in states and self._published.get(uuid, state) == state
-
-        until(reached, f"the secondary in {' or '.join(states)}; it was in {self.states}")
-        return state
+        return self.status(guest).state
 
     def alarm(self, guest: Guest) -> str:
-        return str(self.driver(guest).status().alarm or "")
+        return str(self.status(guest).alarm or "")
+
+    def wait(self, guest: Guest, *states: str) -> ReplicaStatus:
+        """See SecondaryObserver.wait()."""
+        return self._observer.wait(guest.info.uuid, *states)
+
+    def settle(self) -> None:
+        """See SecondaryObserver.settle()."""
+        self._observer.settle()
 
     def volume(self, guest: Guest) -> Path:
         """The file that holds the guest's disk on the secondary."""
@@ -336,8 +334,8 @@ class Secondary:
 
         def copy() -> tuple[Snapshot, int]:
             replica = driver._worker._replica
-            assert replica is not None, f"no replica: {driver.status()}"
-            assert replica.epoch is not None, f"no committed epoch: {driver.status()}"
+            assert replica is not None, f"no replica: {self.service.status()}"
+            assert replica.epoch is not None, f"no committed epoch: {self.service.status()}"
             snapshot = Snapshot(replica.nr_pfns)
             for words, contents in replica.pages():
                 at = words[0] * PAGE_SIZE
@@ -466,9 +464,17 @@ class Engine:
             self._taken_at = -1  # the loop's progress counter at the last checkpoint
             self._take = self.service._memory.take
             self.service._memory.take = self._taken  # type: ignore[method-assign]  # the tap
+            self._settling: queue.SimpleQueue[Callable[[PrimaryStatus], None]] = queue.SimpleQueue()
+            self._run_once = self.service._run_once
+            self.service._run_once = self._iterate  # type: ignore[method-assign]  # the tap
             self.thread = _Thread("engine", self.service.run)
             self.thread.start()
             self._stack = stack.pop_all()
+
+    def _iterate(self) -> None:
+        self._run_once()
+        while not self._settling.empty() and self.service._events.empty():
+            self._settling.get()(self.service.status())
 
     def _taken(self, *arguments: Any, **options: Any) -> Any:
         with self._between:
@@ -504,26 +510,40 @@ class Engine:
 
     @property
     def epoch(self) -> int:
-        """The epoch that is being captured."""
+        """The epoch that is being captured. Like `acked`, it is current even while the loop is blocked."""
         return self.machine.epoch
 
     @property
     def acked(self) -> int:
         return self.machine.acked_epoch or 0
 
-    def wait(self, *states: str) -> None:
-        until(
-            lambda: self.machine.state in states or self.thread.over,
-            f"the engine in {' or '.join(states)}; it was in {self.states}",
-        )
-        reached = not self.thread.over or self.machine.state in states  # a running engine may have left the state again
-        assert reached, f"the engine ended instead: {self.thread.ending or self.thread.error!r}"
+    def settle(self) -> PrimaryStatus:
+        """Return the published status once the loop has drained its queue, or has ended. Its state changes have then
+        reached the log and `states`. The loop must not be blocked, as it is by no_epochs().
+        """
+        found: list[PrimaryStatus] = []
+        self._settling.put(found.append)
+        until(lambda: found or self.thread.over, "the end of the engine's events")
+        return found[0] if found else self.service.status()
+
+    def wait(self, *states: str) -> PrimaryStatus:
+        """Return the first settled status in one of these states. That state may have ended since."""
+        seen: list[PrimaryStatus] = []
+
+        def reached() -> bool:
+            ended = self.thread.over  # first: the status is final only then
+            seen.append(self.settle())
+            return seen[-1].state in states or ended
+
+        until(reached, f"the engine in {' or '.join(states)}; it was in {self.states}")
+        assert seen[-1].state in states, f"the engine ended instead: {self.thread.ending or self.thread.error!r}"
+        return seen[-1]
 
     def committed(self) -> None:
         """Wait until the replica includes the guest's current state."""
         wanted = self.epoch + 1  # the current epoch's dirty log may have been read already
         until(
-            lambda: (self.service._stats.committed or 0) >= wanted or self.thread.over,
+            lambda: (self.service._snapshot.status.committed_epoch or 0) >= wanted or self.thread.over,
             f"the commit of epoch {wanted}; {self.service.status()}",
         )
         assert not self.thread.over, f"the engine ended: {self.thread.ending or self.thread.error!r}"

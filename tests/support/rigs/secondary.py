@@ -42,6 +42,7 @@ from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support import DISK_JOURNAL
 from tests.support.clock import SkippingClock
 from tests.support.processes import until
+from tests.support.rigs.published import SecondaryObserver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -207,6 +208,7 @@ class SecondaryRig:
         stabilize_peer_timeout(self.service, is_open)
         self.ports = self.service.ports
         self._thread = threading.Thread(target=self._run)
+        self._observer = SecondaryObserver(self.service, self._thread)
         self._thread.start()
 
     def _run(self) -> None:
@@ -216,19 +218,17 @@ class SecondaryRig:
             self.failures.append(error)
 
     def domain(self, info: DomainInfo = INFO) -> dict[str, Any]:
-        for domain in self.service.status().domains:
-            if domain.uuid == info.uuid:
-                return cast("dict[str, Any]", codec.encode(domain))
-        return {"state": "none"}
+        """Return SecondaryObserver.status() as JSON."""
+        status = self._observer.status(info.uuid)
+        return cast("dict[str, Any]", codec.encode(status)) if status else {"state": "none"}
 
     def wait_state(self, state: SecondaryState, info: DomainInfo = INFO) -> dict[str, Any]:
-        until(lambda: self.domain(info)["state"] == state or self.failures, f"state {state}")
-        # The state is visible before the server thread has executed its instructions, and has updated reason and alarm.
-        handled = threading.Event()
-        self.service._server.post(handled.set)
-        until(lambda: handled.is_set() or not self._thread.is_alive(), "the end of the state change")
-        assert not self.failures
-        return self.domain(info)
+        """Return SecondaryObserver.wait() as JSON."""
+        return cast("dict[str, Any]", codec.encode(self._observer.wait(info.uuid, state)))
+
+    def settle(self) -> None:
+        """See SecondaryObserver.settle()."""
+        self._observer.settle()
 
     def close(self) -> None:
         """Exit as if by SIGKILL, because the scripted engines never invalidate their replicas."""

@@ -8,12 +8,14 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from checkpointd.daemon.metrics import FAILOVER_REASONS, NOT_EXPECTED, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
-from checkpointd.daemon.status import PROTECTED_STATES
+from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
+from checkpointd.daemon.status import PROTECTED_STATES, PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.status_snapshot import NOT_EXPECTED
 from checkpointd.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
+from tests.support.fakes.driver import publish
 
 STATES = ("connecting", "protected")
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
@@ -60,7 +62,7 @@ def test_primary_exports_every_series_from_the_start(primary: PrimaryMetrics) ->
     primary.committed(1)
     primary.sent(1)
     primary.alarm()
-    primary.state("protected")
+    publish(primary, PrimaryStatus(uuid=UUID, state="protected", since=1))
     primary.heartbeat_rtt(1)
     assert lasting(primary.registry) == before
 
@@ -76,7 +78,7 @@ def test_secondary_exports_every_series_from_the_start() -> None:
     standby.committed(5_000_000)
     standby.discarded()
     standby.audited(16, 1)
-    standby.state("protected")
+    publish(standby, ReplicaStatus(uuid=UUID, state="protected", since=1))
     metrics.auth_failures(3)
     metrics.bad_frame()
     assert lasting(metrics.registry) == before
@@ -138,10 +140,17 @@ def test_lost_log_records_are_exported(primary: PrimaryMetrics) -> None:
 
 
 def test_state_sets_exactly_one_sample(primary: PrimaryMetrics) -> None:
-    primary.state("protected")
+    publish(primary, PrimaryStatus(uuid=UUID, state="protected", since=1))
     found = values(primary.registry)
     assert found['checkpointd_state{checkpointd_state="protected"}'] == 1
     assert found['checkpointd_state{checkpointd_state="connecting"}'] == 0
+
+
+def test_scrape_reads_one_snapshot_before_any_counter(primary: PrimaryMetrics) -> None:
+    """A transition is counted, and then published, just as the snapshot is read."""
+    primary.follow_snapshot(primary.switchover_failed)
+    assert values(primary.registry)["checkpointd_switchover_failures_total"] == 1
+    assert values(primary.registry)["checkpointd_switchover_failures_total"] == 2
 
 
 def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
@@ -157,7 +166,7 @@ def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
             assert family.name.endswith(units.get(family.type, ("",))), family.name
             for sample in family.samples:
                 allowed = {"kind", "phase", "result", "event", "reason", "le", "version", "checkpointd_state"}
-                assert set(sample.labels) <= allowed | {"role", "domain", "uuid", "interface", "by", "cause"}
+                assert set(sample.labels) <= allowed | {"role", "domain", "uuid", "interface", "by", "cause", "state"}
 
 
 def test_shared_metric_has_the_same_meaning_in_both_roles(primary: PrimaryMetrics) -> None:
@@ -208,15 +217,17 @@ def test_every_state_is_classified() -> None:
 @pytest.mark.parametrize("role", ["primary", "secondary"])
 def test_state_timestamps_follow_protection(role: str) -> None:
     now = 1000.0
-    primary = PrimaryMetrics("kv", UUID, list(PrimaryState), clock=lambda: now)
-    secondary = SecondaryMetrics(list(SecondaryState), clock=lambda: now)
-    metrics, state_of = {"primary": (primary, primary.state), "secondary": (secondary, secondary.domain(UUID).state)}[
-        role
-    ]
+    primary = PrimaryMetrics("kv", UUID, list(PrimaryState))
+    secondary = SecondaryMetrics(list(SecondaryState))
+    metrics = primary if role == "primary" else secondary
     good, lost, worse, over = {
         "primary": ("protected", "disconnected", "connecting", "stopping"),
         "secondary": ("standby", "probing", "active", "invalidated"),
     }[role]
+
+    def state_of(state: str) -> None:
+        publish(primary, PrimaryStatus(uuid=UUID, state=state, since=now))
+        publish(secondary.domain(UUID), ReplicaStatus(uuid=UUID, state=state, since=now))
 
     def since() -> tuple[float | None, float | None]:
         found = values(metrics.registry)

@@ -19,11 +19,12 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
-from checkpointd.daemon.status import ColoStatus
+from checkpointd.daemon.status import ColoStatus, PrimaryStatus
 from checkpointd.primary.colo import problems
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.problem import Problem
+from tests.support.fakes.driver import publish
 from tests.support.rigs.prometheus import DEPLOY
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
@@ -146,10 +147,12 @@ def test_panel_queries_use_existing_series_and_states() -> None:
 
 def test_colo_panels_and_alerts_select_label_values_that_the_daemons_export() -> None:
     primary, secondary = PrimaryMetrics("kv", "uuid", list(PrimaryState)), SecondaryMetrics(list(SecondaryState))
-    secondary.domain("uuid").follow_secondary_vm(lambda: None, lambda: False)
+    secondary.domain("uuid")
     exported = set()
     for code in re.findall(r'"(colo-[a-z-]+)"', inspect.getsource(problems)):
-        primary.colo(ColoStatus(reason=Problem(code, "")))
+        publish(
+            primary, PrimaryStatus(uuid="uuid", state="protected", since=0, colo=ColoStatus(reason=Problem(code, "")))
+        )
         for family in (*primary.registry.collect(), *secondary.registry.collect()):
             exported |= {(sample.name, *label) for sample in family.samples for label in sample.labels.items()}
     queries = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]

@@ -96,6 +96,13 @@ class Member:
     def stop(self) -> None:
         self.stack.close()
 
+    def settle(self) -> None:
+        """Return once the agent has drained its queue, and has published and recorded the results."""
+        for _ in range(2):  # the second call runs after the step that follows the first
+            done = threading.Event()
+            self.agent._post(done.set)
+            assert done.wait(TIMEOUT)
+
     def call(self, method: str, **arguments: object) -> Any:
         with RpcClient(self.keys.own()) as client:
             return client.call(self.host, method, timeout=TIMEOUT, **arguments)
@@ -113,6 +120,7 @@ class Member:
             return engine is not None and engine.state is EngineState.PROTECTED
 
         until(is_protected, f"protection on {self.host.name}")
+        self.settle()
         return self.store.read().guests[uuid].record
 
     def has_event(self, state: str) -> bool:
@@ -179,6 +187,27 @@ def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: C
     until(lambda: beta.has_event("host-up"), "the return of alpha")
 
 
+def test_status_and_metrics_change_only_between_steps(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    alpha, _, _ = cluster.start()
+    until(lambda: alpha.agent.status().quorum, "the first read")
+    on_read, seen = alpha.agent._on_read, list[tuple[bool, bool, bool]]()
+
+    def observe() -> tuple[bool, bool, bool]:
+        reachable = 'checkpointd_cluster_etcd_reachable{role="agent"} 1.0' in alpha.metrics.text()
+        return alpha.agent.status().quorum, reachable, not alpha.has_event("quorum-lost")
+
+    def observed(began: int, state: ClusterState | None, error: str | None) -> None:
+        on_read(began, state, error)
+        if error:
+            seen.append(observe())
+
+    monkeypatch.setattr(alpha.agent, "_on_read", observed)
+    alpha.isolated = True
+    alpha.call("wake")
+    until(lambda: alpha.has_event("quorum-lost"), "the loss of the quorum")
+    assert (seen[0], observe()) == ((True, True, True), (False, False, False))
+
+
 def test_claim_quorum_lost_since_last_read_waits_for_etcd(cluster: Cluster) -> None:
     alpha, beta, _ = cluster.start()
     uuid = alpha.protect(1)
@@ -187,6 +216,7 @@ def test_claim_quorum_lost_since_last_read_waits_for_etcd(cluster: Cluster) -> N
     beta.isolated = True
     cluster.lose(alpha)
     until(lambda: cast("HostReport", beta.agent.status().report).guests[uuid].problem, "the problem")
+    beta.settle()
     assert beta.has_event("quorum-lost")
     assert [type(action) for action in beta.local.actions] == [a.Adopt]
     beta.isolated = False
@@ -238,6 +268,7 @@ def test_observation_older_than_completed_action_decides_nothing(
     alpha.local.hung = example_guest(1, alpha.host).spec.info.uuid
     uuid = alpha.protect(1)
     until(lambda: alpha.local.actions, "the first action")
+    alpha.settle()
     observe, returns, began = alpha.local.observe, threading.Semaphore(0), list[HostReport]()
 
     def slow(state: ClusterState) -> HostReport:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, BackgroundCheck
+from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, BackgroundCheck, FailoverMonitor
 from checkpointd.util.problem import Problem
 from tests.support.processes import until
 
@@ -24,7 +25,7 @@ class Host:
         self.result: Problem | None = None
         self.checks = 0
         self.reported: list[Problem | None] = []
-        self.background = BackgroundCheck("monitor", self._check, lambda: self.reported.append(self.result))
+        self.background = BackgroundCheck("monitor", self._check, self.reported.append)
 
     def _check(self) -> Problem | None:
         self.checks += 1
@@ -46,10 +47,8 @@ def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
 
 
 def test_check_same_result_is_reported_once(host: Host) -> None:
-    assert host.background.problem(0) == CHECK_PENDING, "not ready before the first check"
     for host.result in (None, MISSING, MISSING, None):
         host.run_check()
-        assert host.background.problem(0) == host.result
     assert host.reported == [None, MISSING, None]
 
 
@@ -59,15 +58,27 @@ def test_check_hung_is_reported_and_not_started_again(host: Host) -> None:
     host.background.start(0)
     until(lambda: host.checks == 2, "the check")
     host.background.start(CHECK_HUNG_NS)
-    assert host.background.problem(CHECK_HUNG_NS) is None
-    assert "has hung for 120 s" in str(host.background.problem(120_000_000_000))
+    assert host.background.hung(CHECK_HUNG_NS) is None
+    assert "has hung for 120 s" in str(host.background.hung(120_000_000_000))
     host.responsive.set()
     host.background.close()
-    assert host.background.problem(120_000_000_000) is None
+    assert host.background.hung(120_000_000_000) is None
     assert host.checks == 2
 
 
 def test_check_exception_becomes_a_problem(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host.background, "_check", lambda: 1 // 0)
     host.run_check()
-    assert "ZeroDivisionError" in str(host.background.problem(0))
+    assert "ZeroDivisionError" in str(host.reported)
+
+
+def test_monitor_result_changes_only_together_with_its_report() -> None:
+    fencer, post, report = Mock(test_fence=lambda: None), Mock(), Mock()
+    worker = Mock(check_can_restore=lambda _: MISSING)
+    monitor = FailoverMonitor("monitor", fencer, worker, fencer_jobs=Mock(), post=post, clock=lambda: 0, report=report)
+    monitor.start_session(Mock(), "192.0.2.1")
+    monitor._background._run()
+    assert monitor.problem() == CHECK_PENDING
+    post.call_args.args[0]()
+    assert monitor.problem() == MISSING
+    report.assert_called_once_with(MISSING)

@@ -22,7 +22,8 @@ def test_failover_logs_one_warning_with_details(caplog: pytest.LogCaptureFixture
     reporter.name, reporter.address = "shop", "192.0.2.1"
     with caplog.at_level(logging.INFO):
         feed(secondary, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
-        change = reporter.report_change(SecondaryState.PROMOTING, 1_700_000_000.0)
+        change = reporter.on_change(SecondaryState.PROMOTING, 1_700_000_000.0)
+        reporter.log_change(change)
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
     for part in (f"shop ({UUID})", "domain 7", "epoch 1 of 192.0.2.1", "22:13:20Z", utc(change.time), "not protected"):
@@ -39,7 +40,9 @@ def test_retry_with_same_failure_is_logged_once(caplog: pytest.LogCaptureFixture
     with caplog.at_level(logging.INFO):
         for after in (trying, SecondaryState.FAILED) * 3:
             secondary._enter(after, Problem("fence-failed", "no power switch"))
-            recorded.append(reporter.report_change(SecondaryState.STANDBY, None).recorded)
+            change = reporter.on_change(SecondaryState.STANDBY, None)
+            reporter.log_change(change)
+            recorded.append(change.recorded)
     assert recorded == [True, True, False, False, False, False]
     assert len(caplog.records) == 2
 
@@ -53,7 +56,7 @@ def test_retry_with_changing_failure_is_logged_each_minute() -> None:
             secondary._enter(
                 after, secondary.reason if after is SecondaryState.FENCING else Problem("fence-failed", f"at {second}")
             )
-            if reporter.report_change(SecondaryState.STANDBY, None).recorded:
+            if reporter.on_change(SecondaryState.STANDBY, None).recorded:
                 logged.append((second, after))
     assert logged == [
         (0, SecondaryState.FENCING),
@@ -68,7 +71,7 @@ def test_hint_names_the_guest_in_its_command(name: str, word: str) -> None:
     secondary = in_standby()
     reporter = GuestReporter(UUID, secondary, name)
     secondary._enter(SecondaryState.ENGINE_LOST, problems.NEIGHBOURS_REACHABLE)
-    for text in reporter.report_change(SecondaryState.STANDBY, None).reason, reporter.status(None, None, 0).reason:
+    for text in reporter.on_change(SecondaryState.STANDBY, None).reason, reporter.status(None, None, 0).reason:
         assert f"`checkpointd failover {word} --force`" in str(text)
 
 
@@ -84,7 +87,7 @@ def test_restart_does_not_report_end_again() -> None:
     reporter = GuestReporter(UUID, secondary, last=last)
     feed(secondary, ev.GuestPolled(False, 100 * SECOND))
     assert state(secondary) is SecondaryState.ENDED
-    assert not reporter.report_change(SecondaryState.ACTIVE, None).recorded
+    assert not reporter.on_change(SecondaryState.ACTIVE, None).recorded
     assert reporter.since == last.time
 
 
@@ -92,18 +95,5 @@ def test_ended_guest_reason_replaces_promotion() -> None:
     secondary = active()
     reporter = GuestReporter(UUID, secondary, "shop")
     feed(secondary, ev.GuestPolled(False, 1 * SECOND), ev.GuestPolled(False, 9 * SECOND))
-    reporter.report_change(SecondaryState.ACTIVE, None)
+    reporter.on_change(SecondaryState.ACTIVE, None)
     assert getattr(reporter.status(None, None, 0).reason, "code", None) == "promoted-guest-gone"
-
-
-def test_status_shows_a_state_and_its_start_once_the_change_is_reported() -> None:
-    secondary = in_standby()
-    reporter = GuestReporter(UUID, secondary, "shop")
-    reporter.since = 1.0
-    assert reporter.status(None, None, 0).since == 1.0
-    secondary._enter(SecondaryState.FENCING, Problem("peer-timeout", "no heartbeat"))
-    before = reporter.status(None, None, 0)
-    reporter.report_change(SecondaryState.STANDBY, None)
-    after = reporter.status(None, None, 0)
-    assert (before.state, before.since) == ("standby", 1.0)
-    assert (after.state, after.since > 1.0) == ("fencing", True)

@@ -1,0 +1,71 @@
+"""The immutable state that a driver publishes for other threads (docs/design/testing.md, "Published state").
+
+A driver executes all instructions of an event, and then replaces its snapshot by one assignment. `status`, the
+readiness check and each scrape read one snapshot, so none of them shows a part of a transition.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, Generic, Protocol, Self, TypeVar
+
+from checkpointd.daemon.status import INACTIVE_STATES, PROTECTED_STATES, GuestStatus
+
+if TYPE_CHECKING:
+    from checkpointd.util.problem import Problem
+
+Status = TypeVar("Status", bound=GuestStatus)
+
+NOT_EXPECTED: Final = INACTIVE_STATES | {"stopping"}  # states in which a guest is not expected to be protected
+OVERDUE_NS: Final = 1_000_000_000  # the driver of an older snapshot hangs; it publishes at least four times a second
+
+
+class StatusSource(Protocol[Status]):
+    """What the reader of a snapshot calls on the driver that has published it. Thread-safe and non-blocking."""
+
+    def add_measurements(self, status: Status, age_ns: int) -> Status:
+        """Return a `status` from `age_ns` ago with the current ages and statistics."""
+
+    def unpublished_problem(self) -> Problem | None:
+        """Return `not_ready` as of now, possibly in the middle of a transition."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusSnapshot(Generic[Status]):
+    """One guest between two events of its driver."""
+
+    status: Status
+    alarms: int  # raised since this process started
+    peer_connected: bool
+    protection_since: float  # see protection_since()
+    published_ns: int  # by the driver's clock
+    source: StatusSource[Status]
+
+    def read(self, now_ns: int, alarms: int) -> Self:
+        """Return this snapshot with current measurements. `alarms`: the current total.
+
+        A driver that hangs must not appear healthy, so an overdue snapshot gets the unpublished problem and alarms.
+        """
+        age_ns = now_ns - self.published_ns
+        status = self.source.add_measurements(self.status, age_ns)
+        if age_ns < OVERDUE_NS:
+            return replace(self, status=status)
+        not_ready = self.source.unpublished_problem() or status.not_ready
+        return replace(self, status=replace(status, not_ready=not_ready), alarms=alarms)
+
+
+def is_protected(state: str) -> bool | None:
+    """Return whether a guest in this state is protected; None: it is not expected to be."""
+    return None if state in NOT_EXPECTED else state in PROTECTED_STATES
+
+
+def protection_since(previous: StatusSnapshot[Status] | None, status: Status) -> float:
+    """Return the Unix time at which is_protected() last changed, for the snapshot that follows `previous`."""
+    if previous and is_protected(previous.status.state) is is_protected(status.state):
+        return previous.protection_since
+    return status.since
+
+
+def aged(duration_ns: int | None, age_ns: int) -> int | None:
+    """Return the present value of a running duration that was published `age_ns` ago."""
+    return None if duration_ns is None else duration_ns + age_ns

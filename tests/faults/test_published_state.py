@@ -1,0 +1,155 @@
+"""Status and metrics show a transition completely or not at all, and do not hide a driver that hangs.
+
+The observer runs on the driver's own thread, around each instruction, so no result depends on scheduling.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from checkpointd.daemon import status_snapshot
+from checkpointd.primary.machine import events as e
+from checkpointd.secondary.machine import events as ev
+from checkpointd.util.problem import Problem
+from checkpointd.wire import messages
+from tests.support.rigs.pair import MS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.daemon.history import StateChange
+    from checkpointd.daemon.metrics import Metrics
+    from checkpointd.daemon.status import GuestStatus
+    from tests.support.rigs.pair import Pair
+
+FAULT = Problem("planted", "A planted fault.")
+
+
+@dataclass(frozen=True)
+class Observation:
+    """What an operator sees of one guest."""
+
+    state: str
+    since: float
+    reason: Problem | None
+    not_ready: Problem | None
+    alarm: Problem | None
+    gauge_states: list[str]
+    gauge_protected_since: float | None
+    gauge_ready: float | None
+    alarms_total: float
+
+
+def observe(status: GuestStatus, metrics: Metrics) -> Observation:
+    samples = [sample for family in metrics.registry.collect() for sample in family.samples]
+    values = {sample.name.removeprefix("checkpointd_"): sample.value for sample in samples}
+    return Observation(
+        status.state,
+        status.since,
+        status.reason,
+        status.not_ready,
+        getattr(status, "alarm", None),
+        [sample.labels[sample.name] for sample in samples if sample.name == "checkpointd_state" and sample.value],
+        values.get("protected_timestamp_seconds"),
+        values.get("ready"),
+        values["alarms_total"],
+    )
+
+
+class Transition:
+    """Observes the next state change of a driver."""
+
+    def __init__(self, service: Any, driver: Any, machine: Any, read: Callable[[], Observation]) -> None:
+        self.before = read()
+        self.during: list[Observation] = []  # before and after each instruction
+        self.reported: list[tuple[StateChange, Observation]] = []  # within `on_state`
+        execute = driver._execute
+
+        def record() -> None:
+            if machine.state != self.before.state and not self.reported:
+                self.during.append(read())
+
+        def observed(step: object) -> object:
+            record()
+            result = execute(step)
+            record()
+            return result
+
+        driver._execute = observed
+        service.on_state = lambda change: self.reported.append((change, read()))
+
+
+def primary_ends_protection(pair: Pair) -> Transition:
+    _, _, engine = pair.protected(interval=100 * MS)
+    service = engine.service
+    transition = Transition(service, service, engine.machine, lambda: observe(service.status(), engine.metrics))
+    service._events.put(e.Unprotectable(FAULT))
+    engine.thread.join()
+    return transition
+
+
+def on_secondary(pair: Pair, cause: Callable[[Any], None]) -> Transition:
+    guest, secondary, engine = pair.protected(interval=100 * MS)
+    service, driver = secondary.service, secondary.driver(guest)
+    with engine.at_rest():
+        secondary.settle()
+        transition = Transition(
+            service, driver, driver.machine, lambda: observe(service.status().domains[0], secondary.metrics)
+        )
+        service._server.post(lambda: cause(driver))
+        secondary.settle()
+    return transition
+
+
+def secondary_drops_replica(pair: Pair) -> Transition:
+    return on_secondary(pair, lambda driver: driver.handle(ev.ReplicaDamaged(FAULT)))
+
+
+def secondary_receives_split_brain(pair: Pair) -> Transition:
+    """The driver raises this alarm after the state machine's instructions."""
+    message = messages.Invalidate("diverged", split_brain=FAULT)
+    return on_secondary(pair, lambda driver: driver.on_control(driver.session[0], message))
+
+
+@pytest.mark.parametrize("run", [primary_ends_protection, secondary_drops_replica, secondary_receives_split_brain])
+def test_transition_is_published_at_once_with_its_alarm(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, run: Callable[[Pair], Transition]
+) -> None:
+    monkeypatch.setattr(status_snapshot, "OVERDUE_NS", math.inf)
+    transition = run(pair)
+    before, (change, after) = transition.before, transition.reported[0]
+    assert (before.gauge_states, before.gauge_protected_since, before.not_ready) == ([before.state], before.since, None)
+    assert transition.during
+    assert transition.during == [before] * len(transition.during)
+    assert after.reason is not None
+    assert (change.before, change.state) == (before.state, after.state)
+    assert (change.time, change.code) == (after.since, after.reason.code)
+    assert (after.gauge_states, after.gauge_protected_since) == ([after.state], None)
+    assert after.alarms_total == before.alarms_total + 1
+    if change.role == "secondary":
+        assert FAULT.message in str(after.alarm)
+        assert after.gauge_ready == (after.not_ready is None)
+
+
+@pytest.mark.parametrize("run", [primary_ends_protection, secondary_drops_replica])
+def test_driver_that_hangs_in_a_transition_is_not_ready(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, run: Callable[[Pair], Transition]
+) -> None:
+    monkeypatch.setattr(status_snapshot, "OVERDUE_NS", 0)
+    transition = run(pair)
+    assert transition.before.not_ready is None
+    assert all(FAULT.message in str(each.not_ready) and not each.gauge_ready for each in transition.during)
+    assert transition.during[-1].alarms_total == transition.before.alarms_total + 1
+
+
+def test_ages_grow_while_the_secondary_publishes_nothing(pair: Pair) -> None:
+    guest, secondary, _ = pair.protected()
+    secondary.wait(guest, "standby")
+    snapshot = secondary.service._snapshots[guest.info.uuid]
+    snapshot = replace(snapshot, status=replace(snapshot.status, epoch_age_ns=1, last_heartbeat_age_ns=2))
+    later = snapshot.read(snapshot.published_ns + 5 * MS, 0).status
+    assert (later.epoch_age_ns, later.last_heartbeat_age_ns) == (5 * MS + 1, 5 * MS + 2)
