@@ -10,15 +10,17 @@ import pytest
 
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
+from tests.support import clock
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.oracles.resources import ResourceUsage, resource_usage, status_of
+from tests.support.processes import TIMEOUT
+from tests.support.rigs.fork_server import executing
 
 KV, DIRTY = 4, 5  # domids
 INTERVAL_MS = 20
 CLIENTS = 4  # of the kv guest; each waits for its reply, which takes an epoch
 SEED = 20141
 SAMPLE_EVERY = 0.25  # s
-TIMEOUT = 60.0  # s of margin for the initial sync
 # Share of the run in which queues, arenas and allocators are still growing.
 WARM_UP = 0.3
 # Between the middle and the end of a run. The long run detects a leak of 600 bytes per epoch.
@@ -55,7 +57,8 @@ class Sampler:
 
 @pytest.mark.parametrize("epochs", [200, pytest.param(10_000, marks=pytest.mark.campaign)], ids=["short", "long"])
 def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
-    with Rig(tmp_path) as rig:
+    with executing(), Rig(tmp_path) as rig:
+        rig.environment |= clock.environment(tmp_path)
         kv = rig.guest(KV, "--memory", "16MiB")
         dirty = rig.guest(DIRTY, "--memory", "32MiB", "--program", "dirty:300@20")
         rig.guest_is_up(kv)
@@ -73,14 +76,16 @@ def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
         began = time.monotonic()
         try:
             first = [status_of(rig, primary)["acked_epoch"] for primary in primaries]
-            done = [0] * len(primaries)
+            done, progressed = [0] * len(primaries), began
             while min(done) < epochs:
-                waited = time.monotonic() - began
-                assert waited < TIMEOUT + epochs * INTERVAL_MS / 1000 * 5, f"only {done} epochs"
+                assert time.monotonic() - progressed < TIMEOUT, f"no progress after {done} epochs"
+                before = min(done)
                 time.sleep(SAMPLE_EVERY)
                 sampler.sample()
                 statuses = [status_of(rig, primary) for primary in primaries]
                 done = [status["acked_epoch"] - start for status, start in zip(statuses, first, strict=True)]
+                if min(done) > before:
+                    progressed = time.monotonic()
             seconds = time.monotonic() - began
         finally:
             reports = [load.stop() for load in loads]

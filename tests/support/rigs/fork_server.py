@@ -118,6 +118,13 @@ def forking(constants: Mapping[str, float] = {}, setup: Sequence[Callable[[], No
 
 
 @contextmanager
+def executing() -> Iterator[None]:
+    """Start new interpreters in the `with` block, for a test that measures their memory or their start time."""
+    with patch("subprocess._fork_exec", _FORK_EXEC):
+        yield
+
+
+@contextmanager
 def in_namespaces_of(pid: int) -> Iterator[None]:
     """Start this thread's forked processes in the NAMESPACES of `pid`. Popen raises OSError if that has exited."""
     token = _namespaces_of.set(str(pid))

@@ -109,9 +109,8 @@ def test_role_is_independent_of_hypervisor_backends(role: str) -> None:
 
 def test_only_spawn_starts_an_interpreter() -> None:
     """util/spawn.py keeps the current directory out of sys.path."""
-    assert [name for name, source in MODULES.items() if STARTS_PYTHON.search(code(source))] == [
-        "checkpointd.util.spawn"
-    ]
+    candidates = [name for name, source in MODULES.items() if STARTS_PYTHON.search(source.read_text("utf-8"))]
+    assert [name for name in candidates if STARTS_PYTHON.search(code(MODULES[name]))] == ["checkpointd.util.spawn"]
 
 
 def test_scripts_import_nothing_from_the_current_directory() -> None:

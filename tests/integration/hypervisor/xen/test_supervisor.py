@@ -34,7 +34,7 @@ from checkpointd.wire.messages import (
     Refused,
 )
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID
-from tests.support.processes import TIMEOUT, delayed_exit, until
+from tests.support.processes import TIMEOUT, command_line, delayed_exit, until
 from tests.support.rigs.wire import SESSION, Rig, answer, received, wire_rig
 from tests.support.rigs.xen_primary import PrimaryHost
 
@@ -217,7 +217,8 @@ def test_supervisor_killed_is_replaced(host: PrimaryHost) -> None:
     def others() -> list[int]:
         tasks = Path(f"/proc/{engine.pid}/task").iterdir()
         children = " ".join((task / "children").read_text("ascii") for task in tasks)
-        return [int(pid) for pid in children.split() if int(pid) != host.supervisors[0]]
+        supervisors = [pid for pid in map(int, children.split()) if "--lock" in command_line(pid)]
+        return [pid for pid in supervisors if pid != host.supervisors[0]]
 
     until(lambda: bool(others()), "another supervisor")
     host.supervisors += others()

@@ -156,9 +156,9 @@ def test_region_that_the_primary_cannot_read_is_only_reported(hosts: Hosts, monk
     assert hosts.status == ScrubStatus(unreadable=11)
 
 
-def differences(hosts: Hosts, seed: int) -> int:
-    """Simulate an hour of writes, some of which reach the disk late. Return the number of mismatches."""
-    chance, since, found = Random(seed), 0.0, 0
+def finds_mismatch(hosts: Hosts, seed: int) -> bool:
+    """Simulate an hour of writes, some of which reach the disk late. Stop at the first mismatch."""
+    chance, since = Random(seed), 0.0
     for _ in range(3600):
         if hosts.guest.late and hosts.now - since > SETTLES:
             hosts.guest.settle()
@@ -170,16 +170,17 @@ def differences(hosts: Hosts, seed: int) -> int:
             hosts.write(disk, at, chance.randbytes(8) * (BLOCK // 8), late=chance.random() < 0.5)
         if chance.random() < 0.7:
             hosts.sync()
-        found += len(hosts.poll())
-    return found
+        if hosts.poll():
+            return True
+    return False
 
 
 def test_concurrent_writes_cause_no_mismatch(hosts: Hosts) -> None:
-    assert differences(hosts, 1) == 0
+    assert not finds_mismatch(hosts, 1)
     assert hosts.scrub.status().compared
 
 
 def test_delayed_write_causes_mismatch_without_recheck(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     """A planted bug, which shows that the previous test can fail."""
     monkeypatch.setattr(scrub, "RECHECK_DELAY", 0.0)
-    assert differences(hosts, 1) > 0
+    assert finds_mismatch(hosts, 1)
