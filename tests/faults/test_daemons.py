@@ -37,7 +37,7 @@ from checkpointd.util.errors import (
 from checkpointd.util.spawn import module_command
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
-from tests.support.processes import state_of, stop_process, until
+from tests.support.processes import state_of, stop_process, until, wait_exited
 from tests.support.rigs.installation import PEER_TIMEOUT, PEER_TIMEOUT_ENVIRONMENT
 
 DOMID = 4
@@ -411,6 +411,7 @@ def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> No
     site.rig.guest_is_up(site.rig.guest(DOMID + 1, *argv))
     assert site.rig.primary(DOMID + 1).wait() == SplitBrainError.exit_code  # the guest still runs on the secondary
     toolstack.destroy(there)
+    wait_exited(there.host)
     primary = site.rig.primary(DOMID + 1)
     primary.state("protected")
     assert status_of(site.rig, primary)["term"] == 3

@@ -17,7 +17,7 @@ from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
 from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
 from tests.support.oracles.resources import value_of
-from tests.support.processes import send_signal, until
+from tests.support.processes import send_signal, until, wait_exited
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
@@ -157,7 +157,7 @@ def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None
     assert not prove_guest(run_dir, promoted.domid).difference
     send_signal(promoted.host.pid, signal.SIGKILL)
     hypervisor = EmbeddedHypervisor("secondary", run_dir)
-    until(lambda: not hypervisor.domains(), "the guest's exit")
+    wait_exited(promoted.host)  # it keeps its disk locked until then
     state = str(pair.directory / "state")
     process, booted = toolstack.create(
         BootConfig(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE, state_dir=state)

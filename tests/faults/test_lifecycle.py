@@ -356,7 +356,7 @@ def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
         engine.wait("protected")
     guests[1].kill()
     secondary.wait(guests[1], "active")
-    assert engines[1].thread.ending is not None or not engines[1].thread.over
+    assert engines[1].thread.error is None
     for guest, engine in ((guests[0], engines[0]), (guests[2], engines[2])):
         engine.committed()
         assert engine.settle().state == "protected"
@@ -366,6 +366,7 @@ def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
 
 def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     guest = pair.guest("dirty:1500@20", 8 * MIB)
+    until(lambda: guest.step > 1500, "all its pages written")
     secondary = pair.secondary(engine_restart_timeout=10_000 * MS)
     failpoints.arm("hv.resume@30=fail")  # the engine dies without notifying the secondary
     engine = pair.engine(guest, secondary)

@@ -41,6 +41,8 @@ def test_stalled_epochs_release_output_after_the_maximum_delay(pair: Pair) -> No
 def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> None:
     # The guest's working set fits an arena.
     guest, secondary, engine = pair.protected("dirty:800@20", 8 << 20, max_output_delay=500 * MS)
+    until(lambda: guest.step > 800, "all its pages written")
+    engine.committed()
     sent = engine.service._sender.sent_bytes
     toolstack.pause(guest.info)  # its memory no longer changes
     engine.committed()

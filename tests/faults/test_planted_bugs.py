@@ -65,6 +65,7 @@ def test_mapping_cache_without_invalidation_is_detected(pair: Pair, planted: boo
     plants: list[StaleMappings] = []
     guest, secondary, engine = pair.protected("dirty:64@50", tap=lambda table: plants.append(StaleMappings(table)))
     (plant,) = plants
+    until(lambda: guest.step > 64, "all its pages written")
     # A guest cannot exceed its allocation, so balloon one page out permanently to get a spare frame.
     spare = _unwritten(guest)
     assert toolstack.balloon_out(guest.info, [spare]) == 1

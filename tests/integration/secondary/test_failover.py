@@ -260,7 +260,7 @@ def test_stop_with_unstartable_fenced_guest_delays_exit(
 def test_missing_fence_is_reported_at_session_start(lab: SecondaryLab) -> None:
     lab.restart_secondary(own_fence=True)
     engine = lab.engine().protect()
-    until(lambda: lab.secondary.domain()["fence_problem"], "the fence check")
+    lab.secondary.settle()
     domain = lab.secondary.domain()
     assert "No fence is configured for 127.0.0.1. Add a [[fence]] table" in problem_text(domain["fence_problem"])
     assert problem_text(domain["fence_problem"]) in problem_text(domain["alarm"])
@@ -315,7 +315,7 @@ def test_fence_check_runs_at_session_start_and_each_minute(lab: SecondaryLab, tm
         lambda: (failover_monitor.due_ns or 0) > time.monotonic_ns() + monitor.CHECK_INTERVAL_NS // 2,
         "the next check in a minute",
     )
-    until(lambda: not failover_monitor._background._call.running, "the end of the last check")
+    lab.secondary.settle()
     ipmi.touch()
     assert lab.secondary.service.not_ready()
     failover_monitor.due_ns = 0  # a minute later
@@ -330,6 +330,7 @@ def no_space(*_: object, **__: object) -> None:
 def test_fence_command_success_promotes_guest(lab: SecondaryLab) -> None:
     lab.restart_secondary(own_fence=True, fence_command=("/bin/echo", "outlet 4 is off"))
     engine = lab.engine().protect()
+    lab.secondary.settle()
     assert lab.secondary.domain()["fence_problem"] is None
     engine.close()
     lab.secondary.wait_state(SecondaryState.ACTIVE)

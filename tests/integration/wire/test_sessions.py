@@ -86,8 +86,7 @@ def test_both_links_resume_after_cut(rig: Rig) -> None:
 
     control.cut()
     bulk_proxy.cut()
-    until(lambda: not link.connected, "the cut to be noticed")
-    assert link.problem
+    until(lambda: not link.connected and link.problem, "the diagnosis of the cut")
     seen = len(rig.secondary.beats())
     control.heal()
     bulk_proxy.heal()

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from tests.support.processes import MAX_POLL_INTERVAL, TIMEOUT, until
+from tests.support.processes import MAX_POLL_INTERVAL, TIMEOUT, WaitTimeoutError, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,7 +41,11 @@ class SecondaryObserver:
                 seen[status.state] = status
             return any(state in seen for state in states)
 
-        until(reached, f"the secondary in {' or '.join(states)}")
+        try:
+            until(reached, f"the secondary in {' or '.join(states)}")
+        except WaitTimeoutError as error:
+            error.add_note(f"It was in {seen}.")
+            raise
         return next(seen[state] for state in states if state in seen)
 
     def settle(self) -> None:
