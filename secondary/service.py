@@ -87,6 +87,7 @@ MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 STUCK_NS = 20_000_000_000
 RELEASE_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
 DROP_TIMEOUT = 1.0  # s that a command waits for a dropped replica's volumes to be closed; it succeeds regardless
+COMMAND_TIMEOUT = 3.0  # s for the control thread to run a command; with DROP_TIMEOUT, also less than those 5 s
 CLOSE_THREADS = 8  # drivers that are closed concurrently at exit
 # What the agent and `failover --force` need of a status that cannot be read in full.
 ESSENTIAL_FIELDS = ("uuid", "domain", "state", "since", "term", "committed_epoch", "confirmable", "handover", "suspect")
@@ -412,7 +413,7 @@ class SecondaryService:
 
         self._server.post(call)
         try:
-            error = results.get(timeout=RELEASE_TIMEOUT - DROP_TIMEOUT)
+            error = results.get(timeout=COMMAND_TIMEOUT)
         except queue.Empty:
             raise DaemonError(
                 "The secondary is overloaded or exiting. Check `checkpointd status`, and retry."

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
-from unittest.mock import patch
 
 import pytest
 
 from checkpointd.daemon import paths
 from checkpointd.demo.ports import free_port
-from tests.support import ROOT
+from tests.support import ROOT, timeouts
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
     from tests.support.rigs.network import Network
     from tests.support.rigs.pair import Pair
+
+# Not in pytest_configure(), because other conftest.py files import the product before that.
+os.environ.setdefault(timeouts.VARIABLE, "{}")
 
 
 def pytest_configure() -> None:
@@ -47,6 +50,15 @@ def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def _expiring_timeouts(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Apply the marker `expiring`, before other fixtures start processes."""
+    with ExitStack() as stack:
+        for marker in request.node.iter_markers("expiring"):
+            stack.enter_context(timeouts.expiring(*marker.args, **marker.kwargs))
+        yield
+
+
 @pytest.fixture
 def short_tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Like `tmp_path`, without the test's name: the path of a Unix socket is limited to 107 bytes."""
@@ -67,8 +79,7 @@ def net() -> Iterator[Network]:
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
     """An embedded guest, with the secondary and the primaries in this process."""
-    from tests.support.rigs.pair import LIMIT, pair_in  # imported late, as above
+    from tests.support.rigs.pair import pair_in  # imported late, as above
 
-    # On a busy machine an interpreter starts slowly, and the secondary would report that it is not ready.
-    with patch("checkpointd.hypervisor.embedded.incoming.START_CHECK_TIMEOUT", LIMIT), pair_in(tmp_path) as made:
+    with pair_in(tmp_path) as made:
         yield made

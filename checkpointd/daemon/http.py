@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 CONNECTIONS = 16  # concurrent; enough for Prometheus, health probes and a few operators
-REQUEST_TIME = 5.0  # s from accept to close
+REQUEST_TIMEOUT = 5.0  # s from accept to close
 SWEEP = 0.1  # s between checks for expired connections; also the delay of close()
 HEAD_LIMIT = 8192  # bytes of request line and header fields
 
@@ -134,7 +134,7 @@ class _Server(http.server.ThreadingHTTPServer):
                 self._evict(next(iter(self._since)))
             self._since[request] = time.monotonic()
             # The thread of an evicted connection exits immediately, unless the host is too busy to schedule it.
-            has_capacity = self._changed.wait_for(lambda: len(self._ending) <= CONNECTIONS, REQUEST_TIME)
+            has_capacity = self._changed.wait_for(lambda: len(self._ending) <= CONNECTIONS, REQUEST_TIMEOUT)
         if has_capacity:
             super().process_request(request, client_address)
         else:
@@ -142,7 +142,7 @@ class _Server(http.server.ThreadingHTTPServer):
 
     def service_actions(self) -> None:
         """Evict expired connections. The base class calls this between requests."""
-        limit = time.monotonic() - REQUEST_TIME
+        limit = time.monotonic() - REQUEST_TIMEOUT
         with self._changed:
             for late in [connection for connection, since in self._since.items() if since < limit]:
                 self._evict(late)
@@ -176,7 +176,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     server: _Server
     server_version = f"checkpointd/{__version__}"
     sys_version = ""
-    timeout = REQUEST_TIME
+    timeout = REQUEST_TIMEOUT
 
     def handle(self) -> None:
         """Serve one request. The header is read here, up to HEAD_LIMIT, because the base class accepts megabytes."""

@@ -19,6 +19,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
+from tests.support import timeouts
 from tests.support.processes import until
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
 
@@ -220,7 +221,7 @@ def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cl
 def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None:
     """The old domain still has the guest's address, so the start fails after the volumes were handed over."""
     alpha, beta = cluster.alpha, cluster.beta
-    beta.patch("from checkpointd.hypervisor.embedded import host; host.BIND_TIMEOUT = 0.0")
+    beta.environment |= timeouts.environment("hypervisor.embedded.incoming.BIND_TIMEOUT", after=0)
     beta.run_secondary()
     alpha.boot()
     engine = cluster.protect(alpha, beta)

@@ -49,11 +49,7 @@ def test_restore_without_change_log_needs_accept_and_then_discard(hosts: Hosts) 
 def test_volume_restored_under_the_running_guest_does_not_overwrite_the_replica(hosts: Hosts) -> None:
     """All records are in order, and the volume has its identity. Only its content differs."""
     alpha, beta = hosts
-    alpha.patch(  # no era ends after the write, and a busy machine does not cut the primary's exit short
-        "from checkpointd.hypervisor.embedded import domain; domain.ERA = 3600\n"
-        "from checkpointd.primary import service; service.FLUSH_TIMEOUT = 60\n"
-        "from checkpointd.primary.disk import checksums; checksums.CLOSE_TIMEOUT = 60"
-    )
+    alpha.patch("from checkpointd.hypervisor.embedded import domain; domain.ERA = 3600")  # no era ends after the write
     _, primary, _ = protected(alpha, beta)
     backup = alpha.volume.read_bytes()
     alpha.write("current")

@@ -31,7 +31,7 @@ HALF_OPEN = 300  # concurrent connections per port
 ROUNDS = 100  # connections that send garbage and close
 QUIET_EPOCHS = 60  # epochs over which the mean pause is measured
 GROWTH_MAX_KIB = 16 << 10  # allowed memory growth per process, because allocators retain some
-TCP_TIMEOUT = 10.0  # s
+TCP_TIMEOUT = 60.0  # s
 # A ZMTP greeting: signature, version, and the NULL mechanism, which the secondary rejects.
 GREETING = b"\xff" + bytes(7) + b"\x01\x7f\x03\x01NULL".ljust(24, b"\0") + bytes(32)
 

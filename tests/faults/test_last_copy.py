@@ -91,6 +91,7 @@ def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping
     assert secondary.state(guest) == "active"
 
 
+@pytest.mark.expiring("hypervisor.embedded.domain.ALIVE_TIMEOUT", "hypervisor.embedded.domain.MAP_TIMEOUT")
 def test_primary_with_stalled_guest_keeps_the_replica(pair: Pair) -> None:
     """The guest's host process is stopped or starved, so the replica may be the only usable copy."""
     # The stall timeout also sets the limit of the watchdog, which would end this process on a busy machine.

@@ -188,6 +188,7 @@ def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pai
     assert toolstack.query(guest.info).buffering
 
 
+@pytest.mark.expiring("hypervisor.embedded.domain.MAP_TIMEOUT")
 def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> None:
     """The epoch fails, and protection continues without a resync."""
     guest, secondary, engine = pair.protected("dirty:64@20", suspend_timeout=50 * MS)

@@ -10,7 +10,6 @@ import pytest
 
 from checkpointd.admin.daemons import guests_of, query_all
 from checkpointd.block import resize
-from checkpointd.cli import disk_online as storage
 from checkpointd.cli.main import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
@@ -79,12 +78,12 @@ def test_freeze_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp_
     assert site.disk("freeze", "--timeout", "0.1", "--", "sh", "-c", outlasts) == StateError.exit_code
 
 
+@pytest.mark.expiring("cli.disk_online.CAPACITY_TIMEOUT", after=0)
 def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_session(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The kernel's part is in tests/system/uml/inside/test_storage.py."""
     monkeypatch.setattr(resize, "sizes", lambda _: {"disk": resize.DiskSize(2 * MIB, 4 * MIB)})
-    monkeypatch.setattr(storage, "CAPACITY_TIMEOUT", 0)
     since = site.status()["since"]
     assert site.disk("resize") == VolumeSizeError.exit_code
     assert site.status()["since"] == since

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import struct
 import sys
 import threading
 from contextlib import closing, suppress
@@ -39,6 +40,7 @@ COPY_BATCH = 4096  # regions per request, to stay within the maximum message siz
 ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cost little
 # s; timeout of is_alive(). A host replies within milliseconds. If it is stopped or starved, so is its guest.
 ALIVE_TIMEOUT = 0.5
+MAP_TIMEOUT = 1.0  # s; a host maps an extent within microseconds, and the engine must not hang with a stopped one
 
 
 def tracker_of(info: DomainInfo, era_file: Path, volume: Path) -> Tracker:
@@ -233,6 +235,10 @@ class EmbeddedDomain:
             raise
 
     def _connect(self, descriptors: list[int]) -> Any:
+        mapper = socket.socket(fileno=descriptors[-1])
+        timeval = struct.pack("ll", *divmod(round(MAP_TIMEOUT * 1e6), 1_000_000))
+        mapper.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
+        mapper.detach()
         client = lib.client_new(*descriptors)
         if client == ffi.NULL:
             reason = os.strerror(ffi.errno)

@@ -35,9 +35,6 @@ if TYPE_CHECKING:
 
 # The default size of the output buffer in bytes. At 1000 replies per second it lasts for minutes without an ack.
 OUTPUT_LIMIT = 16 << 20
-# Seconds that a promoted guest waits for its UDP address. The old host has exited or released it, but the kernel may
-# still be closing its socket.
-BIND_TIMEOUT = 5.0
 BIND_RETRY = 0.01  # seconds between attempts; there is no event for an address becoming free
 # Seconds that an isolated guest keeps its address for the datagrams in its output buffer. Released ones leave within a
 # millisecond, and the others never do.

@@ -27,7 +27,7 @@ from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
-from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, OUTPUT_LIMIT, GuestHost, HostConfig, bind
+from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig, bind
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
@@ -41,6 +41,9 @@ if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.embedded.protocol import Message
 
+# Seconds that a promoted guest waits for its UDP address. The old host has exited or released it, but the kernel may
+# still be closing its socket.
+BIND_TIMEOUT = 5.0
 # Seconds that start() waits for the reply: BIND_TIMEOUT, plus time for the interpreter of a new process to start.
 START_TIMEOUT = BIND_TIMEOUT + 10.0
 # Codecs to preload. Python loads them on first use, and its library may have been removed by the time of a failover.

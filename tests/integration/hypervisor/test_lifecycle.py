@@ -12,7 +12,8 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.host import BIND_TIMEOUT, bind
+from checkpointd.hypervisor.embedded.host import bind
+from checkpointd.hypervisor.embedded.incoming import BIND_TIMEOUT
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError

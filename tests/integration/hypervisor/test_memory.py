@@ -229,6 +229,7 @@ def test_mapping_slots_are_limited_and_reusable(backend: EmbeddedRig) -> None:
 
 @pytest.mark.embedded_only("Xen is the host")
 @pytest.mark.slow  # waits twice for the backend's timeout of 1 s
+@pytest.mark.expiring("hypervisor.embedded.domain.MAP_TIMEOUT")
 def test_map_with_stopped_host_times_out(backend: EmbeddedRig) -> None:
     info = backend.guest("dirty:1023@5")
     _, table = backend.attach(info)

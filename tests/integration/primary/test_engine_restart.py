@@ -52,12 +52,8 @@ def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> N
     assert secondary.replica(guest).equal
 
 
-def test_newly_attached_engine_is_not_treated_as_stuck(
-    pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_newly_attached_engine_is_not_treated_as_stuck(pair: Pair, tmp_path: Path) -> None:
     """The secondary probes the host after the new engine has attached, but before its HELLO arrives."""
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", LIMIT)
-    monkeypatch.setattr("checkpointd.secondary.guest.fencer.PROBE_TIMEOUT", LIMIT)
     guest = pair.guest()
     # The first engine has to detach within the peer timeout.
     secondary = pair.secondary(engine_restart_timeout=int(LIMIT) * 1000 * MS, peer_timeout=4000 * MS)

@@ -43,7 +43,6 @@ def volume(tmp_path: Path) -> Path:
 def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryLab]:
     monkeypatch.setattr(monitor, "INTERVAL_NS", 10_000_000)
     monkeypatch.setattr(snapshot_freeze, "LEASE_NS", NEVER_NS)
-    monkeypatch.setattr(snapshot_freeze, "START_TIMEOUT", 600)
     with lab_in(volume.parent) as lab:
         yield lab
 

@@ -31,6 +31,7 @@ from checkpointd.util.proc import boot_id
 from tests.support.fakes.parts import part
 from tests.support.fakes.xl import FakeDomains
 from tests.support.processes import until
+from tests.support.timeouts import LONG
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 NR_PFNS = 1200  # a first feed of four records, with 800 of them populated
@@ -45,12 +46,12 @@ RESERVATION: Any = SimpleNamespace(
 )
 # PATIENT is for tests in which nothing hangs. Each of the others shortens only the timeout that a test waits for,
 # because any other step may be slow on a busy machine.
-PATIENT = XlTimeouts(20.0, 20.0, 20.0, 20.0, 20.0)
+PATIENT = XlTimeouts(LONG, LONG, LONG, LONG, LONG, LONG)
 SHORT_BANNER = replace(PATIENT, banner=0.5)
 SHORT_DOMAIN = replace(PATIENT, domain=2.0)
 SHORT_STALL = replace(PATIENT, stall=2.0)
 SHORT_EXIT = replace(PATIENT, exit=2.0)
-PATIENCE = 20.0  # s; for events that normally take milliseconds
+PATIENCE = 60.0  # s; for events that normally take milliseconds
 
 Pages = dict[int, bytes]
 

@@ -15,7 +15,7 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.demo.rig import Daemon, Rig
 
-HTTP_TIMEOUT = 10.0  # s; a response takes a millisecond
+HTTP_TIMEOUT = 60.0  # s; a response takes a millisecond
 _KIB = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)
 _SAMPLE = re.compile(r"^(\w+)(?:\{([^}]*)\})? (\S+)$", re.MULTILINE)
 

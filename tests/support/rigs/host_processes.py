@@ -12,7 +12,7 @@ from checkpointd.demo.rig import Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 
-PATIENCE = 20.0  # s; generous, and only reached by a failing test
+PATIENCE = 60.0  # s; generous, and only reached by a failing test
 SECOND = 1_000_000_000  # ns
 
 

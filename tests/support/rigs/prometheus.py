@@ -22,7 +22,7 @@ from tests.support import ROOT
 DEPLOY = ROOT / "deploy"
 UNPACKED = ROOT / ".state" / "prometheus"
 START = 60.0  # s until Prometheus is ready, on a busy machine
-HTTP_TIMEOUT = 10.0  # s
+HTTP_TIMEOUT = 60.0  # s
 
 
 def program(name: str) -> str:

@@ -8,6 +8,8 @@ import threading
 import time
 from contextlib import suppress
 
+from tests.support.processes import TIMEOUT
+
 CHUNK = 1 << 16  # bytes forwarded at a time
 SLICE = 0.05  # s; a throttled connection forwards this much time's worth of bytes per step
 
@@ -51,7 +53,7 @@ class Proxy:
     def _poke(self) -> None:
         self._done.clear()
         self._waker.send(b"x")
-        assert self._done.wait(10), "the proxy's thread is stuck"
+        assert self._done.wait(TIMEOUT), "the proxy's thread is stuck"
 
     def _run(self) -> None:
         while not self._closing:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from checkpointd.wire.server import Peer
     from checkpointd.wire.sockets import Context
 
-LIMIT_S = 20.0  # for any wait; none comes near it
+LIMIT_S = 60.0  # for any wait; none comes near it
 BEAT_S = 0.02
 SESSION, TERM = 7, 1
 HOST = HostIdentity("boot", 1, 1)

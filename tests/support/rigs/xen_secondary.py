@@ -27,6 +27,7 @@ from checkpointd.wire.sockets import new_context
 from tests.support.clock import SkippingClock
 from tests.support.fakes.xl import FakeDomains
 from tests.support.rigs.secondary import stabilize_peer_timeout
+from tests.support.timeouts import LONG
 
 if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 PEER_TIMEOUT_NS = 500_000_000
 # Long enough never to expire.
-PATIENT = XlTimeouts(20.0, 20.0, 20.0, 20.0, 20.0, 20.0)
+PATIENT = XlTimeouts(LONG, LONG, LONG, LONG, LONG, LONG)
 
 
 class FakeXen:

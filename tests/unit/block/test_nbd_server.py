@@ -137,6 +137,7 @@ def test_other_requests_get_correct_replies(host: HostWithDisks) -> None:
     assert records(write_log.take(write_log.close_epoch())[0]) == [(1, 0, 1 << 20), (1, 1 << 20, 2 << 20)]
 
 
+@pytest.mark.expiring("block.nbd_server.RING_FULL_TIMEOUT")
 def test_full_write_log_requests_an_epoch_and_does_not_block_the_guest(host: HostWithDisks) -> None:
     client = host.start_engine()
     client.write_log.start()
@@ -231,7 +232,6 @@ def test_recover_detaches_only_if_no_supervisor_restarts_the_server(
 ) -> None:
     """`recover` runs whenever the unit of any guest stops, and must not cause a resync of the others."""
     monkeypatch.setattr(NbdServer, "detach", lambda _: ["device"])
-    monkeypatch.setattr(nbd_server, "RESTART_GRACE", TIMEOUT)
     host.start_engine()
     host.kill(host.wait_nbd_pid())
     assert detach_unserved(host.run_dir) == []

@@ -8,7 +8,6 @@ import threading
 import pytest
 
 from checkpointd.cli.progress import Progress
-from tests.support.processes import TIMEOUT
 
 
 def test_closed_terminal_raises_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -19,7 +18,6 @@ def test_closed_terminal_raises_nothing(monkeypatch: pytest.MonkeyPatch) -> None
     os.close(ours)  # from now on a write to the other end fails with EIO
     with Progress("first copy", theirs) as progress:
         progress.update(1, 1)
-    progress._thread.join(TIMEOUT)  # the context waits only briefly
     os.close(theirs)
     assert not progress._thread.is_alive()
     assert raised == []

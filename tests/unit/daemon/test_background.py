@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.daemon.background import BackgroundCall
 
-PATIENCE = 20.0  # s
+PATIENCE = 60.0  # s
 
 
 class Disk:

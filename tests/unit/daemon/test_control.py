@@ -21,6 +21,7 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, UsageError
 from checkpointd.util.fs import short_socket_path
 from tests.support.processes import TIMEOUT
+from tests.support.timeouts import expiring
 
 
 def refuse() -> None:
@@ -100,12 +101,11 @@ def test_oversized_request_is_disconnected(server: ControlServer) -> None:
     assert send_command(entry(server), "greet", name="you")
 
 
-def test_idle_client_delays_the_next_only_until_the_timeout(
-    server: ControlServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_idle_client_delays_the_next_only_until_the_timeout(server: ControlServer) -> None:
     with socket.socket(socket.AF_UNIX) as idle, short_socket_path(server.path) as short:
-        with monkeypatch.context() as patch:  # the next client could miss so short a timeout too
-            patch.setattr(control, "REQUEST_TIMEOUT", 0.05)
+        with expiring(
+            "daemon.control.REQUEST_TIMEOUT", after=0.05
+        ):  # the next client could miss so short a timeout too
             idle.settimeout(TIMEOUT)
             idle.connect(short)
             assert idle.recv(1) == b""
@@ -143,12 +143,12 @@ def test_close_keeps_the_socket_of_a_successor(tmp_path: Path) -> None:
     assert list((tmp_path / "daemons").iterdir()) == []
 
 
-def test_unreachable_daemon_error_names_the_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.expiring("daemon.control.REPLY_TIMEOUT", after=0.05)
+def test_unreachable_daemon_error_names_the_daemon(tmp_path: Path) -> None:
     with ControlServer(tmp_path, "primary-4", {}) as server:
         here = entry(server)
     with pytest.raises(DaemonError, match=r"primary \(pid \d+\) is unreachable at .*No such file"):
         send_command(here, "status")
-    monkeypatch.setattr(control, "REPLY_TIMEOUT", 0.05)
     ended = threading.Event()
     with ControlServer(tmp_path, "primary-4", {"wait": ended.wait}) as server:
         with pytest.raises(DaemonError, match="stopped"):

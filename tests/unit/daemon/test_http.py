@@ -16,7 +16,7 @@ from checkpointd.daemon import http
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.util.errors import DaemonError, UsageError
 
-LONG = 10.0  # s; a generous timeout
+LONG = 60.0  # s; a generous timeout
 
 
 class Daemon:
@@ -206,8 +206,8 @@ def test_scrape_waits_for_evicted_connections_to_close(server: HealthServer, mon
             connection.close()
 
 
+@pytest.mark.expiring("daemon.http.REQUEST_TIMEOUT", after=0.05)
 def test_slow_client_is_disconnected(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http, "REQUEST_TIME", 0.05)
     monkeypatch.setattr(http, "SWEEP", 0.01)
     with daemon.serve() as serving, connect(serving) as connection:
         connection.sendall(b"GET /livez HT")  # and no more

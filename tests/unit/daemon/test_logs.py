@@ -12,12 +12,11 @@ import pytest
 
 from checkpointd.daemon import logs
 
-LONG = 10.0  # s; a generous timeout
+LONG = 60.0  # s; a generous timeout
 
 
 @pytest.fixture(autouse=True)
-def _no_thread_is_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(logs, "CLOSE_TIMEOUT", LONG)  # tests read the output after close()
+def _no_thread_is_left() -> Iterator[None]:
     before = set(threading.enumerate())
     yield
     for thread in set(threading.enumerate()) - before:
@@ -136,8 +135,8 @@ def test_blocked_stderr_drops_and_counts_records(pipe: tuple[int, int], deadline
     assert "record 0" in seen
 
 
-def test_blocked_stderr_does_not_prevent_exit(pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "CLOSE_TIMEOUT", 0.01)
+@pytest.mark.expiring("daemon.logs.CLOSE_TIMEOUT", after=0.01)
+def test_blocked_stderr_does_not_prevent_exit(pipe: tuple[int, int]) -> None:
     read, write = pipe
     fill(write)
     with logs.started("info", "text", write):

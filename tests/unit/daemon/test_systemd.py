@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.daemon import systemd
+from tests.support.processes import TIMEOUT
 
 
 @pytest.fixture(params=["path", "abstract"])
@@ -15,7 +16,7 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     name = str(tmp_path / "n") if request.param == "path" else f"@checkpointd-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ours:
         ours.bind(name.replace("@", "\0"))
-        ours.settimeout(10)
+        ours.settimeout(TIMEOUT)
         monkeypatch.setenv("NOTIFY_SOCKET", name)
         yield ours
 

@@ -37,8 +37,7 @@ SHORT = 0.2  # s; for commands that must time out
 
 
 @pytest.fixture(autouse=True)
-def _nothing_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(program, "KILL_TIMEOUT", LIMIT)  # a command that exits later is not reaped
+def _nothing_left() -> Iterator[None]:
     before = snapshot()  # earlier tests may have left children
     yield
     after = snapshot()
@@ -118,12 +117,12 @@ def test_fence_timeout_kills_process_group(tmp_path: Path) -> None:
     until(lambda: state_of(child) in ("", "Z"), "end of what the command had started")
 
 
+@pytest.mark.expiring("ha.fencing.program.KILL_TIMEOUT", after=SHORT)
 def test_fence_unkillable_command_returns_and_reports_pid(monkeypatch: pytest.MonkeyPatch) -> None:
     """A command survives SIGKILL while it waits for a disk or a server that does not answer."""
     command = shell("sleep 600")
     with monkeypatch.context() as patch:
         patch.setattr(os, "killpg", lambda *_: None)
-        patch.setattr("checkpointd.ha.fencing.program.KILL_TIMEOUT", SHORT)
         result = command.fence(SHORT)
     process = program._unkillable.pop()
     assert not result.fenced

@@ -16,7 +16,7 @@ from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import events as e
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.wire.messages import HelloAck
-from tests.support.processes import until
+from tests.support.processes import TIMEOUT, until
 
 MS = 1_000_000
 S = 1000 * MS
@@ -86,7 +86,7 @@ def test_fence_peer_responds_during_command_is_cancelled(tmp_path: Path) -> None
     site.fence.start()
     until(begun.exists, "the command's start")
     site.link.last_received_ns += 1
-    assert site.results.get(timeout=10) == e.FenceFailed()
+    assert site.results.get(timeout=TIMEOUT) == e.FenceFailed()
 
 
 def test_can_fence_is_false_until_reconnecting_has_failed() -> None:

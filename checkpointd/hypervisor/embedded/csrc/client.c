@@ -23,9 +23,6 @@
  * half. */
 #define RUNS_MAX 32768u
 
-/* A host replies within microseconds. After this timeout it is stopped or starved, and the engine must not hang too. */
-#define REPLY_TIMEOUT_S 1
-
 struct client {
     struct ck_hypervisor table;
     struct ck_output output;
@@ -403,8 +400,6 @@ struct client *client_new(int memory_fd, int control_fd, int kick, int notify, i
     client->wake_fd = wake_fd;
     client->pending_fd = pending_fd;
     client->mapper = mapper;
-    struct timeval timeout = { .tv_sec = REPLY_TIMEOUT_S };
-    setsockopt(mapper, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
     close(control_fd);
     client->table = (struct ck_hypervisor){
         .abi = CK_HYPERVISOR_ABI, .size = sizeof client->table, .domain = client,

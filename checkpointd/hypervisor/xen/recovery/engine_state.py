@@ -165,9 +165,9 @@ class SuspendMarker:
 class DomainLock(Closing):
     """The lock of one domain, held by its engine or by a process that cleans up after a dead one."""
 
-    def __init__(self, run_dir: Path, domid: int, timeout: float = LOCK_TIMEOUT, *, shared: int | None = None) -> None:
-        """Take the lock within `timeout` seconds, or raise DomainBusyError. `shared`: a dead engine's descriptor of the
-        lock. With it a supervisor need not wait until the kernel has closed the engine's own.
+    def __init__(self, run_dir: Path, domid: int, timeout: float | None = None, *, shared: int | None = None) -> None:
+        """Take the lock within `timeout` seconds (None: LOCK_TIMEOUT), or raise DomainBusyError. `shared`: a dead
+        engine's descriptor of the lock. With it a supervisor need not wait until the kernel has closed the engine's.
         """
         path = path_of(run_dir, domid).with_suffix(".lock")
         try:
@@ -176,7 +176,7 @@ class DomainLock(Closing):
             self._fd = os.open(path, flags, 0o600) if shared is None else os.dup(shared)
         except OSError as error:
             raise HypervisorError(_write_failed(path, error)) from error
-        deadline = time.monotonic() + timeout
+        deadline = time.monotonic() + (LOCK_TIMEOUT if timeout is None else timeout)
         while not self._try():
             if time.monotonic() >= deadline:
                 holder = os.pread(self._fd, 32, 0).decode("ascii", "replace").strip()

@@ -18,10 +18,10 @@ from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
-from checkpointd.hypervisor.xen.restore import garp
+from checkpointd.hypervisor.xen.restore import garp, receiver
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH, Feed
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
-from checkpointd.hypervisor.xen.restore.receiver import STDERR_TIMEOUT, XlReceiver, XlTimeouts
+from checkpointd.hypervisor.xen.restore.receiver import XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.scratch.context_check import UNVERIFIED
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirements
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
@@ -71,7 +71,7 @@ def max_start_time(limits: XlTimeouts, memory: int) -> float:
     from the image. This excludes waiting for one of the BUILDERS, and writing keep-images. docs/design/xen.md states
     the limit.
     """
-    undo = limits.kill + 2 * STDERR_TIMEOUT + limits.destroy + AFTER_DESTROY
+    undo = limits.kill + 2 * receiver.STDERR_TIMEOUT + limits.destroy + AFTER_DESTROY
     one = max_setup_time(limits) + limits.exit + undo
     return 2 * one + max_feed_time(limits, memory, MAX_EPOCH_GROWTH) + max_feed_time(limits, memory, 1)
 

@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.cli import cluster as command
 from checkpointd.cli.main import main
-from checkpointd.cluster import etcd, store
+from checkpointd.cluster import store
 from checkpointd.cluster.commands import certificates, hosts
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain, Host
@@ -65,10 +65,7 @@ class Site:
 
 
 @pytest.fixture
-def site(
-    server: EtcdCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Site:
-    monkeypatch.setattr(etcd, "TIMEOUT", 60.0)  # for an overloaded machine
+def site(server: EtcdCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Site:
     clear(server)
     made = Site(server, tmp_path, capsys)
     assert made.join("alpha")[1].startswith("alpha joined (1 host), with the address 127.0.0.1.")

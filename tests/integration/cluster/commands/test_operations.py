@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.cli import main
 from checkpointd.cluster import store, summary
-from checkpointd.cluster.commands import client, operations
+from checkpointd.cluster.commands import operations
 from checkpointd.cluster.etcd import put
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.machine import problems
@@ -45,7 +45,6 @@ from checkpointd.wire.keys import KeyStore
 from tests.support.rigs import etcd as rig
 
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
-FACTOR = 20  # of all timeouts, for an overloaded machine
 NO_SPACE = Problem("no-space", "The volume group has 0 MiB free.", "Extend it.")
 
 
@@ -152,8 +151,8 @@ class FakeCluster:
         return self._now
 
     def sleep(self, seconds: float) -> None:
-        self._now += FACTOR * operations.PATIENCE / 2
-        assert self._now < 100 * FACTOR * operations.PATIENCE, "the command waits forever"
+        self._now += operations.PATIENCE / 2
+        assert self._now < 100 * operations.PATIENCE, "the command waits forever"
         for uuid, guest in self.store.read().guests.items():
             self._step(uuid, guest)
         self.state = self.store.read()
@@ -187,7 +186,6 @@ def cluster(
     etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Iterator[FakeCluster]:
     rig.clear(etcd)
-    monkeypatch.setattr(client, "timeout_factor", lambda: FACTOR)
     with ExitStack() as stack:
         fake = FakeCluster(etcd, tmp_path, stack, capsys)
         monkeypatch.setattr(operations, "time", fake)
@@ -203,9 +201,8 @@ def protected(cluster: FakeCluster) -> FakeCluster:
     return cluster
 
 
-def lose_etcd(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def lose_etcd(cluster: FakeCluster) -> None:
     """Make etcd unreachable for the commands."""
-    monkeypatch.setattr(store, "COMMAND_PATIENCE", 0.0)
     replace(Membership.require(cluster.gamma.state_dir), endpoints=("http://127.0.0.1:1",)).save()
 
 
@@ -431,9 +428,7 @@ def test_commands_with_unknown_name_or_unreachable_owner_change_nothing(protecte
     protected.refuses("switchover web", 14, "the agent on alpha does not respond")
 
 
-def test_commands_when_frozen_or_without_etcd_change_nothing(
-    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_commands_when_frozen_or_without_etcd_change_nothing(protected: FakeCluster) -> None:
     protected.store.client.transaction(
         (), [put(frozen_key(WEB.uuid), codec.dumps(problems.forced("web")))], cluster_id=None
     )
@@ -441,7 +436,7 @@ def test_commands_when_frozen_or_without_etcd_change_nothing(
     protected.store.freeze(problems.forced("web"))
     for line in CHANGES:
         protected.refuses(line, 22, "The cluster is frozen")
-    lose_etcd(protected, monkeypatch)
+    lose_etcd(protected)
     for line in CHANGES:
         protected.refuses(line, 22, "127.0.0.1:1")
 
@@ -455,15 +450,13 @@ def test_commands_outside_cluster_are_refused(tmp_path: Path, monkeypatch: pytes
 # -------------------------------------------------------------------- status and history
 
 
-def test_status_without_etcd_and_local_agent_shows_newest_records(
-    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_status_without_etcd_and_local_agent_shows_newest_records(protected: FakeCluster) -> None:
     code, output = protected.run("status --wait protected")
     assert (code, output.splitlines()[2].split()) == (0, ["web", "protected", "alpha", "beta", "-"])
     assert "Standby: beta" in protected.run("status web")[1]
     assert protected.run("status mail")[0] == 4
 
-    lose_etcd(protected, monkeypatch)
+    lose_etcd(protected)
     protected.gamma.server.close()
     moved = protected.web.record.next(protected.beta.host.id, None, Cause.FAILOVER)
     protected.state = replace(protected.state, guests={WEB.uuid: replace(protected.web, record=moved)})

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from checkpointd.cli.main import main
-from checkpointd.cluster import etcd, store
+from checkpointd.cluster import store
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.rpc import RpcServer
@@ -25,7 +25,6 @@ from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
-from tests.support.processes import TIMEOUT
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, store_of
 
 UUID = "00000000-0000-0000-0000-000000000001"
@@ -68,10 +67,8 @@ class Member:
 
 
 @pytest.fixture
-def hosts(server: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Member, Member]]:
+def hosts(server: EtcdCluster, tmp_path: Path) -> Iterator[tuple[Member, Member]]:
     """alpha owns the guest in term 2, and beta is its standby. The backup is from term 1."""
-    monkeypatch.setattr(etcd, "TIMEOUT", TIMEOUT)  # for an overloaded machine
-    monkeypatch.setattr("checkpointd.cluster.rpc.TIMEOUT", TIMEOUT)
     clear(server)
     with ExitStack() as stack:
         alpha, beta = (Member(server, tmp_path / name, stack) for name in ("alpha", "beta"))

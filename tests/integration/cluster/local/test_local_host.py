@@ -52,10 +52,8 @@ class Member:
         self.id = self.host.id
         self.restart_agent()
 
-    def restart_agent(self, config: Path | None = None, timeout_factor: float = TIMEOUT) -> None:
-        self.local = LocalHost(
-            run_dir=self.run_dir, state_dir=self.state_dir, host=self.host, config=config, timeout_factor=timeout_factor
-        )
+    def restart_agent(self) -> None:
+        self.local = LocalHost(run_dir=self.run_dir, state_dir=self.state_dir, host=self.host)
 
     def observe(self) -> HostReport:
         return self.local.observe(
@@ -150,8 +148,6 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setenv(MARK, str(tmp_path))
     monkeypatch.setenv("CHECKPOINTD_DISK_JOURNAL", "4MiB")
     monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "1h")  # an overloaded machine is no failure
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.QUERY_TIMEOUT", TIMEOUT)
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.incoming.START_CHECK_TIMEOUT", TIMEOUT)
     try:
         yield Site(tmp_path)
     finally:
@@ -268,6 +264,7 @@ def test_reboot_is_never_reported_as_absent_and_poweroff_until_next_boot(site: S
     assert host.guest.end is None
 
 
+@pytest.mark.expiring("hypervisor.embedded.hypervisor.DESTROY_GRACE", after=0.05)
 def test_only_the_agents_pause_is_held_and_frozen_guest_is_destroyed(site: Site) -> None:
     host = site.a
     site.manage()

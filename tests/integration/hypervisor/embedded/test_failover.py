@@ -293,8 +293,7 @@ def test_fence_running_host_destroys_guest(primary: Side) -> None:
     assert primary.hypervisor.domains() == []
 
 
-def test_probe_reports_later_engine_as_another(primary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", PATIENCE)
+def test_probe_reports_later_engine_as_another(primary: Side) -> None:
     info = primary.guest()
     with closing(primary.hypervisor.attach(info.domid)):
         fence = EmbeddedFence(info.host)  # as this engine's session would create it
@@ -305,6 +304,7 @@ def test_probe_reports_later_engine_as_another(primary: Side, monkeypatch: pytes
             assert (view.alive, view.engine_attached, view.another_engine) == (True, True, True)
 
 
+@pytest.mark.expiring("hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", after=0.05)
 def test_fence_stopped_host_kills_it(primary: Side) -> None:
     info = primary.guest()
     stop_process(info.host.pid)

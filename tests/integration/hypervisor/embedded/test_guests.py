@@ -31,10 +31,7 @@ if TYPE_CHECKING:
     from tests.support.rigs.embedded_guests import Side
 
 
-def test_reboot_creates_new_domain_in_same_process(
-    primary: Side, transports: list[UdpTransport], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", PATIENCE)
+def test_reboot_creates_new_domain_in_same_process(primary: Side, transports: list[UdpTransport]) -> None:
     info = primary.guest(domid=4, name="web")
     other = primary.guest(domid=5)
     client = client_of(info, transports)

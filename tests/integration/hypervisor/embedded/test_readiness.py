@@ -35,6 +35,7 @@ def test_address_missing_on_this_host_is_reported(tmp_path: Path, address: str, 
     assert address.rpartition(":")[0] in str(check(tmp_path, address, identify() if same_machine else ELSEWHERE))
 
 
+@pytest.mark.expiring("hypervisor.embedded.incoming.BIND_CHECK_TIMEOUT", after=0)
 def test_port_in_use_is_reported_unless_the_guest_shares_this_network(tmp_path: Path) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as holder:
         holder.bind(("127.0.0.1", 0))

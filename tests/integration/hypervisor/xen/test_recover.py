@@ -170,6 +170,7 @@ def test_recover_with_running_engine_refuses_unless_forced(host: PrimaryHost) ->
     assert engine.wait(TIMEOUT) == -signal.SIGKILL
 
 
+@pytest.mark.expiring("hypervisor.xen.recovery.engine_state.LOCK_TIMEOUT", after=0)
 def test_recover_with_hung_supervisor_reports_it_and_kills_it_if_forced(host: PrimaryHost) -> None:
     engine = host.engine()
     stop_process(host.supervisors[0])

@@ -86,6 +86,7 @@ def test_engine_killed_resumes_guest_before_it_is_unmapped(host: PrimaryHost) ->
             assert watch.gone(0) is False
 
 
+@pytest.mark.expiring("daemon.logs.CLOSE_TIMEOUT", after=0.05)
 def test_blocked_stderr_does_not_delay_recovery(host: PrimaryHost) -> None:
     """Ctrl-S, or a full pipe: the supervisor shares the engine's standard error."""
     reader, writer = os.pipe2(os.O_CLOEXEC)

@@ -12,7 +12,7 @@ from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, Ba
 from checkpointd.util.problem import Problem
 from tests.support.processes import until
 
-LIMIT = 20.0  # s
+LIMIT = 60.0  # s
 MISSING = Problem("file-missing", "A file is missing.")
 
 
@@ -38,8 +38,7 @@ class Host:
 
 
 @pytest.fixture
-def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
-    monkeypatch.setattr("checkpointd.secondary.guest.monitor.CLOSE_TIMEOUT", LIMIT)  # close() must wait for the check
+def host() -> Iterator[Host]:
     host = Host()
     yield host
     host.responsive.set()

@@ -141,6 +141,7 @@ def test_failed_unplug_can_be_retried(tmp_path: Path, domain: FileDomain, monkey
     assert state.may_unplug, "the next attempt unplugs it"
 
 
+@pytest.mark.expiring("hypervisor.xen.recovery.engine_state.LOCK_TIMEOUT", after=0)
 def test_force_unplug_succeeds_unless_engine_is_running(tmp_path: Path, unplugged: list[int]) -> None:
     write_state(tmp_path)
     with engine_state.DomainLock(tmp_path, DOMID), pytest.raises(DomainBusyError):

@@ -8,13 +8,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from checkpointd.hypervisor.xen.restore import receiver
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica import Replica
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENCE, PATIENT, STATIC, UUID, Guest, failover_log_in
+from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, UUID, Guest, failover_log_in
 
 
 @pytest.fixture
@@ -35,8 +34,7 @@ def old_xl() -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.fixture
-def make(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., XlRestorer]]:
-    monkeypatch.setattr(receiver, "STDERR_TIMEOUT", PATIENCE)  # tests expect xl's last output in errors
+def make(xen: FakeDomains) -> Iterator[Callable[..., XlRestorer]]:
     made: list[XlRestorer] = []
 
     def make(limits: XlTimeouts = PATIENT, clock: Callable[[], float] = time.monotonic) -> XlRestorer:

@@ -38,6 +38,7 @@ GIB = 1 << 30
 DOCUMENT = ROOT / "docs/design/xen.md"
 
 
+@pytest.mark.expiring("hypervisor.xen.restore.receiver.STDERR_TIMEOUT", "hypervisor.xen.restore.domains.KILL_TIMEOUT")
 def test_documented_promotion_limit_equals_computed_limit() -> None:
     found = re.search(
         r"\*\*(\d+) s and (\d+) s for each GiB\s+of the guest's memory\*\*", DOCUMENT.read_text(encoding="utf-8")

@@ -105,8 +105,7 @@ def test_wait_applied_after_sigstop_of_secondary_does_not_time_out(xen: FakeDoma
         receiver.abort()
 
 
-def test_per_epoch_messages_do_not_displace_error_output(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("checkpointd.hypervisor.xen.restore.receiver.STDERR_TIMEOUT", PATIENCE)
+def test_per_epoch_messages_do_not_displace_error_output(xen: FakeDomains) -> None:
     receiver = XlReceiver(xen, UUID, limits=PATIENT)
     xen.inject("die-at-epoch", str(LINES_KEPT))
     try:
@@ -214,10 +213,7 @@ def test_xl_does_not_inherit_oom_protection(xen: FakeDomains) -> None:
         receiver.abort()
 
 
-def test_error_has_output_that_xl_prints_after_it_closes_its_pipes(
-    xen: FakeDomains, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("checkpointd.hypervisor.xen.restore.receiver.STDERR_TIMEOUT", PATIENCE)
+def test_error_has_output_that_xl_prints_after_it_closes_its_pipes(xen: FakeDomains, tmp_path: Path) -> None:
     script(tmp_path / "bin" / "xl", "exec <&- >&-\nhead -c 50000000 /dev/zero | cksum >&2\necho out of memory >&2")
     receiver = XlReceiver(xen, UUID, limits=PATIENT)
     try:
@@ -227,6 +223,7 @@ def test_error_has_output_that_xl_prints_after_it_closes_its_pipes(
         receiver.abort()
 
 
+@pytest.mark.expiring("hypervisor.xen.restore.receiver.STDERR_TIMEOUT", after=0.05)
 def test_stderr_kept_open_by_helper_is_not_closed_early(
     xen: FakeDomains, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
