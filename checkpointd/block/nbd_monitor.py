@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.block.nbd_server import NbdServer
+    from checkpointd.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +28,8 @@ class NbdMonitor:
     other.
     """
 
-    def __init__(self, server: NbdServer) -> None:
+    def __init__(self, server: NbdServer, clock: Clock) -> None:
+        self._clock = clock
         self._server = server
         self._machine = NbdMachine()
         self._engine_done = False
@@ -57,14 +59,14 @@ class NbdMonitor:
     def _run(self) -> None:
         while True:
             try:
-                if self._perform(self._machine.observe(self._observe(), time.monotonic())):
+                if self._perform(self._machine.observe(self._observe(), self._clock() / 1e9)):
                     return
             except Exception as error:  # noqa: BLE001 - the guest's writes depend on this thread
                 self._log_error(error)
             time.sleep(POLL_INTERVAL)
 
     def _observe(self) -> NbdObservation:
-        server, now = self._server, time.monotonic()
+        server, now = self._server, self._clock() / 1e9
         engine_done = self._engine_done  # first: the engine's last change to the write log must be visible
         if self._mirror_failed or now >= self._next_mirror_check:
             self._next_mirror_check, self._mirror_failed = now + MIRROR_INTERVAL, False

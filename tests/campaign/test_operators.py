@@ -25,7 +25,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, timeouts
 from tests.support.chaos.operators.campaign import GUESTS
 from tests.support.chaos.operators.machines import unsupported_reason
 from tests.support.chaos.operators.operations import HARMLESS, bursts
@@ -82,6 +82,7 @@ def _require_namespaces() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.expiring(*timeouts.ALL)  # hosts freeze, and links drop packets
 def test_short_operator_run_finds_no_violation(tmp_path_factory: pytest.TempPathFactory) -> None:
     result = run(tmp_path_factory.mktemp("o"), SHORT_SEED, "--bursts", str(SHORT_BURSTS), "--minutes", "20")
     assert not result["violations"], failure(result)

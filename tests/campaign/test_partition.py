@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, timeouts
 from tests.support.chaos.operators.machines import unsupported_reason
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.rigs.bmc import missing_program
@@ -78,6 +78,7 @@ def check(scenario: str, result: dict[str, Any]) -> None:
 # The delay is long where the secondary must win, even on a busy machine, and short where the test waits for it.
 @pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "delay"), [("freeze", 0.1), ("link", 600)])
+@pytest.mark.expiring(*timeouts.ALL)  # hosts freeze, and links drop packets
 def test_partition_leaves_one_host_that_serves_the_guest(
     tmp_path_factory: pytest.TempPathFactory, scenario: str, delay: float
 ) -> None:

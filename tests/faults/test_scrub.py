@@ -14,6 +14,7 @@ from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import SplitBrainError
 from tests.support.processes import until
+from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks
 from tests.support.rigs.embedded_hosts import NAME, Hosts, two_hosts
 
 FAST_SCRUB = "from checkpointd.primary.disk import scrub\nscrub.INTERVAL, scrub.RECHECK_DELAY = 0.05, 1.0"
@@ -74,8 +75,7 @@ def test_corrupt_volume_in_a_cluster_replaces_the_replica_only_after_discard(
 ) -> None:
     (short_tmp_path / "sitecustomize.py").write_text(FAST_SCRUB)
     monkeypatch.setenv("PYTHONPATH", str(short_tmp_path))
-    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "5s")  # an overloaded machine must not look like a lost host
-    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+    use_skipping_clocks(short_tmp_path, monkeypatch)
     with ClusterRig(short_tmp_path, members=1) as rig:
         alpha, beta, gamma = rig.hosts.values()
         info = alpha.create_guest(NAME, "--memory", "2MiB", "--disk", "2MiB")
@@ -92,5 +92,7 @@ def test_corrupt_volume_in_a_cluster_replaces_the_replica_only_after_discard(
         assert status.returncode
         assert "Split brain" in status.stdout
         beta.run("discard", NAME, "--yes")
+        (primary,) = alpha.rig.entries("primary")
         gamma.power_off()
+        clock_of(alpha, "primary").expire(lambda: primary not in alpha.rig.entries("primary"), "the end of the term")
         until(lambda: replica.read_bytes() == source.read_bytes(), "the resync", COMMAND_LIMIT)

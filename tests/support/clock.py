@@ -44,6 +44,12 @@ OPTIONS = {
 # The failure timeouts that have no option.
 FIXED_TIMEOUTS = {
     "checkpointd.block.io_stall.LIMIT": _DAY_NS // 10**9,
+    "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
+    "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
+    "checkpointd.hypervisor.xen.recovery.cleanup.LATE_SUSPEND": ON_REQUEST_NS // 10**9,
+    "checkpointd.hypervisor.xen.recovery.machine.END_TIMEOUT": ON_REQUEST_NS // 10**9,
+    "checkpointd.hypervisor.xen.recovery.machine.EXIT_TIMEOUT": ON_REQUEST_NS // 10**9,
+    "checkpointd.hypervisor.xen.recovery.machine.REPLY_TIMEOUT": ON_REQUEST_NS // 10**9,
     "checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30,  # no fallback to Remus because COLO is slow
     "checkpointd.primary.machine.machine.LAST_WRITES_NS": _DAY_NS,
     "checkpointd.primary.machine.machine.READY_TIMEOUT_NS": _DAY_NS,
@@ -62,7 +68,12 @@ FIXED_TIMEOUTS = {
 }
 
 DIRECTORY_VARIABLE = "TEST_CLOCK_DIR"  # has one file for each daemon, named by its pid
-DAEMON_MODULES = ("checkpointd.primary.main", "checkpointd.secondary.main")  # each creates one Clock
+DAEMON_MODULES = (  # each creates one Clock
+    "checkpointd.cluster.agent.main",
+    "checkpointd.hypervisor.xen.recovery.supervisor",
+    "checkpointd.primary.main",
+    "checkpointd.secondary.main",
+)
 _REQUESTED, _SKIPPED = range(2)  # counters of ns; the test sets the first, and the daemon raises the second to it
 _COUNTER_BYTES = 16
 

@@ -70,6 +70,7 @@ LENGTHENED = {
     "secondary.guest.monitor": ("CLOSE_TIMEOUT",),
     "secondary.service": ("COMMAND_TIMEOUT", "DROP_TIMEOUT", "RELEASE_TIMEOUT"),
 }
+ALL = tuple(f"{module}.{constant}" for module, constants in LENGTHENED.items() for constant in constants)
 
 _PACKAGE = "checkpointd."
 _product: dict[str, float] = {}  # the original values, of the modules that are loaded
@@ -126,8 +127,7 @@ def apply() -> None:
 def environment(*names: str, after: float | None = None) -> Mapping[str, str]:
     """Return the variable with which these timeouts also expire in a new process. See expiring()."""
     for name in names:
-        module, _, constant = name.rpartition(".")
-        assert constant in LENGTHENED.get(module, ()), f"{name} is not in LENGTHENED"
+        assert name in ALL, f"{name} is not in LENGTHENED"
     setting = os.environ[VARIABLE]
     return {VARIABLE: PRODUCT if setting == PRODUCT else json.dumps(json.loads(setting) | dict.fromkeys(names, after))}
 

@@ -12,7 +12,6 @@ import logging
 import queue
 import select
 import threading
-import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.config import AgentOptions
     from checkpointd.daemon.history import StateChange
     from checkpointd.ha.cluster_record import ClusterRecord, HostId
+    from checkpointd.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -108,8 +108,9 @@ class Agent(Closing):
         local: LocalHost,
         metrics: AgentMetrics,
         record: Callable[[StateChange], None],
+        clock: Clock,
     ) -> None:
-        self._options, self._host = options, host
+        self._options, self._host, self._clock = options, host, clock
         self._store, self._local, self._metrics = store, local, metrics
         self._record = record
         self._changes: list[StateChange] = []  # for the history, since the last publication
@@ -226,7 +227,7 @@ class Agent(Closing):
         poll.register(self._signal.fd, select.POLLIN)
         while not self._stopping:
             deadline = self._reconciler.deadline() if self._observed else None
-            timeout_ms = None if deadline is None else max(deadline - self._now(), 0) * self._factor / 1e6
+            timeout_ms = None if deadline is None else self._clock.seconds_until(deadline * self._factor) * 1000
             ready = dict(poll.poll(timeout_ms))
             if wakeups.fileno() in ready:
                 wakeups.drain()
@@ -246,7 +247,7 @@ class Agent(Closing):
 
     def _now(self) -> int:
         """Return the reconciler's time in ns. A slower clock lengthens all its timers."""
-        return time.monotonic_ns() // self._factor
+        return self._clock() // self._factor
 
     def _step(self, observed: HostReport) -> None:
         state = self._cache.state

@@ -16,6 +16,7 @@ from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import ClusterError
 
 if TYPE_CHECKING:
@@ -104,15 +105,19 @@ class _Process:
             log.warning("%s", removed_message(membership.name))
             systemd.notify(systemd.READY)
             return
+        clock = Clock()
         local = LocalHost(
             run_dir=options.run_dir,
             state_dir=options.state_dir,
             host=host,
             config=options.config,
             timeout_factor=options.timeout_factor,
+            clock=clock,
         )
         history = stack.enter_context(HistoryWriter(options.state_dir))
-        agent = Agent(options, host, state, store=store, local=local, metrics=self.metrics, record=history.add)
+        agent = Agent(
+            options, host, state, store=store, local=local, metrics=self.metrics, record=history.add, clock=clock
+        )
         self._agent = stack.enter_context(agent)
         self.metrics.follow_cluster(agent.summary, lambda: {each.url: each.healthy for each in store.health()})
         self._stop.serving(agent.stop)

@@ -42,6 +42,7 @@ from checkpointd.hypervisor.base import EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.domain_info import HostIdentity, identity_of
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -132,7 +133,14 @@ class LocalHost:
     """The hypervisor, daemons, ownership records and volumes of a host. Thread-safe, with one action per guest."""
 
     def __init__(
-        self, *, run_dir: Path, state_dir: Path, host: Host, config: Path | None = None, timeout_factor: float = 1.0
+        self,
+        *,
+        run_dir: Path,
+        state_dir: Path,
+        host: Host,
+        config: Path | None = None,
+        timeout_factor: float = 1.0,
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`host`: this one. `config`: the daemons' configuration file; None: the default. `timeout_factor` multiplies
         the times that a daemon may take. Raises UsageError if the secondary's configuration is invalid, and
@@ -147,7 +155,7 @@ class LocalHost:
             "no-metrics": "yes",
             **({"config": str(config)} if config else {}),
         }
-        self._config, self._factor = config, timeout_factor
+        self._config, self._factor, self._clock = config, timeout_factor, clock
         secondary = self._secondary_configuration()
         allow = UnsafeOptions(False, False, secondary.unsafe_untested_xen, secondary.allow_guest_settings or ())
         self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, allow)
@@ -162,9 +170,13 @@ class LocalHost:
         self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
         self._starting = threading.Lock()  # protects the next one
-        self._secondary_started: float | None = None  # monotonic s; None: it has been seen to run since
+        self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
         self._preparing = threading.Lock()  # protects the next one, and the volumes
         self._prepared: dict[str, tuple[float, DomainInfo, Hashable]] = {}  # by UUID: the last passed check
+
+    def _now(self) -> float:
+        """Return the clock's time in s."""
+        return self._clock() / 1e9
 
     # ------------------------------------------------------------ observing
 
@@ -311,7 +323,7 @@ class LocalHost:
             )
         if self._services.exists(SECONDARY):
             return None
-        last, now = self._secondary_started, time.monotonic()
+        last, now = self._secondary_started, self._now()
         problem = None
         if last is not None:
             message = "The secondary has exited at its start, so this host cannot be a standby. It is restarted."
@@ -555,8 +567,8 @@ class LocalHost:
                 return problem
             with self._preparing:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
-                if (guest, volumes_then) != (info, self._volumes(info)) or time.monotonic() - checked > CHECK_VALIDITY:
-                    checked = time.monotonic()
+                if (guest, volumes_then) != (info, self._volumes(info)) or self._now() - checked > CHECK_VALIDITY:
+                    checked = self._now()
                     if problem := admission.prepare(info, self.hypervisor, secondary, overwrite=overwrite):
                         return problem
                 self._prepared[info.uuid] = checked, info, self._volumes(info)

@@ -20,6 +20,7 @@ from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.proc import with_environment
 from tests.support.processes import stop_process, until
+from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
 
 OPTIONS = ("--mode", "colo", "--interval", "500ms")  # a long interval, so that a busy machine causes no fallback
 
@@ -58,9 +59,10 @@ def freeze_after_vouch(owner: ClusterHost, standby: ClusterHost, client: KvClien
 
 
 @pytest.mark.slow
-def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "5s")  # an overloaded machine must not look like a lost host
-    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_skipping_clocks(tmp_path, monkeypatch)
     with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), members=1) as rig:
         alpha, beta, gamma = rig.hosts.values()
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
@@ -76,6 +78,7 @@ def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(m
 
             value, base = freeze_after_vouch(alpha, beta, client)
             alpha.power_off()
+            time_out_owner(beta)
             assert await_colo(cluster, "beta") == "gamma"
             replica = replica_on(beta)
             copy, epoch = replica["promoted_copy"], replica["committed_epoch"]
@@ -93,10 +96,9 @@ def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(m
 
 @pytest.mark.slow
 def test_colo_guest_after_loss_of_both_vms_boots_with_its_writes_without_a_command(
-    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "5s")
-    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+    use_skipping_clocks(tmp_path, monkeypatch)
     with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), ("alpha", "beta"), members=1) as rig:
         alpha, beta = rig.hosts.values()
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
@@ -113,6 +115,7 @@ def test_colo_guest_after_loss_of_both_vms_boots_with_its_writes_without_a_comma
                     if b"secondary_host" in Path(f"/proc/{pid}/cmdline").read_bytes():
                         os.kill(pid, signal.SIGKILL)
             alpha.power_off()
+            time_out_owner(beta)
             until(lambda: replica_on(beta).get("state") in ("failed", "active"), "the swap", COMMAND_LIMIT)
             assert replica_on(beta).get("promoted_copy") != "secondary-vm"
             alpha.power_on()

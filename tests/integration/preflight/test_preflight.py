@@ -32,6 +32,7 @@ from checkpointd.preflight.result import CheckResult, Verdict
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
 from checkpointd.wire.keys import KeyStore
 from tests.support.rigs.pair import MS, Guest, Pair, Secondary
+from tests.support.timeouts import LONG
 
 TIMEOUT = 4.0  # s to connect, and without a heartbeat; a busy machine may delay a thread for seconds
 
@@ -46,7 +47,7 @@ def secondary(pair: Pair) -> Secondary:
     return pair.secondary(peer_timeout=int(TIMEOUT * 1000) * MS)
 
 
-def check(pair: Pair, ports: tuple[int, int], timeout: float = TIMEOUT, **options: Any) -> list[CheckResult]:
+def check(pair: Pair, ports: tuple[int, int], timeout: float = LONG, **options: Any) -> list[CheckResult]:
     chosen = {"state_dir": pair.directory / "state", "domid": 4, "hypervisor": "embedded", **options}
     return run_checks(
         gather(
@@ -97,7 +98,7 @@ def test_check_in_cluster_queries_only_the_standby_and_needs_no_fence(
     options = PrimaryOptions(run_dir=pair.directory / "run", state_dir=state_dir, domid=4, hypervisor="embedded")
 
     def passed() -> set[str]:
-        results = run_checks(gather(options, TIMEOUT, in_cluster=True))
+        results = run_checks(gather(options, in_cluster=True))
         assert [result for result in results if result.verdict is not Verdict.OK] == []
         return {result.name for result in results} & {"standby", "ports", "fence", "peer loss"}
 
@@ -190,7 +191,7 @@ def test_secondary_replies_again_after_a_failed_check(
 ) -> None:
     with monkeypatch.context() as broken:
         broken.setattr("checkpointd.secondary.preflight.answer", lambda *_, **__: 1 // 0)
-        failed = check(pair, secondary.ports, timeout=0.5)
+        failed = check(pair, secondary.ports)
     assert exit_code(failed) == WireError.exit_code
     assert exit_code(check(pair, secondary.ports)) == 0
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from checkpointd.block import nbd_device
 from checkpointd.hypervisor.base import EndReason, PeerEndpoint
-from checkpointd.hypervisor.xen.recovery import engine_state, supervisor
+from checkpointd.hypervisor.xen.recovery import engine_state, machine, supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainState
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.native.library import lib
@@ -180,6 +180,7 @@ def main(arguments: Sequence[str]) -> int:
     domain = FileDomain(Path(arguments[0]))
     if domain.has(DEAD_TIMEOUT):
         vars(nbd_device)["DEAD_TIMEOUT"] = int((domain.directory / DEAD_TIMEOUT).read_text(encoding="ascii"))
+    vars(machine)["FINAL_MESSAGE_INTERVAL"] = machine.NOTIFY_INTERVAL  # tests wait for several repetitions
     return supervisor.main(
         arguments[1:], domain, RemoteDevices(domain.directory / KERNEL) if domain.has(KERNEL) else None
     )

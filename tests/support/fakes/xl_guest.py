@@ -47,8 +47,8 @@ RESERVATION: Any = SimpleNamespace(
 # PATIENT is for tests in which nothing hangs. Each of the others shortens only the timeout that a test waits for,
 # because any other step may be slow on a busy machine.
 PATIENT = XlTimeouts(LONG, LONG, LONG, LONG, LONG, LONG)
-SHORT_BANNER = replace(PATIENT, banner=0.5)
-SHORT_DOMAIN = replace(PATIENT, domain=2.0)
+SHORT_BANNER = replace(PATIENT, banner=0.2)
+SHORT_DOMAIN = replace(PATIENT, domain=0.2)
 SHORT_STALL = replace(PATIENT, stall=2.0)
 SHORT_EXIT = replace(PATIENT, exit=2.0)
 PATIENCE = 60.0  # s; for events that normally take milliseconds

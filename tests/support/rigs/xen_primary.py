@@ -16,6 +16,7 @@ from checkpointd.block.nbd_machine import ServerState
 from checkpointd.block.nbd_server import NbdServer
 from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
+from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
 from tests.support.fakes.file_domain import DOMID, KERNEL, PROGRAM, SERVER, UUID, FileDomain
 from tests.support.fakes.nbd import RemoteDevices
 from tests.support.processes import TIMEOUT, state_of, until
@@ -125,6 +126,10 @@ class PrimaryHost:
         return found[-1]
 
     # ------------------------------------------------------------ processes
+
+    def clock_of(self, supervisor: int) -> SkippingClock:
+        """Return the clock of a supervisor, by pid. The test must have set DIRECTORY_VARIABLE."""
+        return SkippingClock.of_process(Path(os.environ[DIRECTORY_VARIABLE]), supervisor)
 
     def gone(self, pid: int) -> bool:
         return state_of(pid) in ("", "Z")

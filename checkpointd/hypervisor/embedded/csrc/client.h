@@ -15,7 +15,8 @@
 struct client;
 
 /* Takes ownership of the descriptors that the host has sent: `memory_fd` (read-only), `control_fd`, four eventfds, and
- * the socket `mapper`. On failure returns NULL with errno set, and the caller keeps them. */
+ * the socket `mapper`, whose SO_RCVTIMEO limits the wait for the host. On failure returns NULL with errno set, and the
+ * caller keeps them. */
 struct client *client_new(int memory_fd, int control_fd, int kick, int notify, int wake_fd, int pending_fd, int mapper);
 void client_free(struct client *client);
 

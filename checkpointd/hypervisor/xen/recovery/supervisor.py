@@ -28,7 +28,6 @@ import select
 import signal
 import sys
 import threading
-import time
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -41,6 +40,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.recovery import machine as m
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, all_threads_exited, boot_id, cpu_time, is_exiting, open_pidfd
 from checkpointd.util.spawn import lock_memory
@@ -83,6 +83,7 @@ class EngineMonitor:
         *,
         timeout: float,
         connect: Callable[[dict[str, Any]], SupervisorLink],
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`lock`: the inherited descriptor of the domain's lock; None: the engine has released it. `timeout`: seconds
         without a heartbeat after which an idle engine is killed. The engine's pipe is the standard input.
@@ -94,6 +95,7 @@ class EngineMonitor:
         self._lock = lock
         self._ops = ops
         self._connect = connect
+        self._clock = clock
         self._pipe = 0
         self._pidfd = open_pidfd(engine)  # None: the engine is gone
         self._poll = select.poll()
@@ -126,7 +128,7 @@ class EngineMonitor:
                     case _:
                         self._follow_record()
                         self._handle(m.Terminated() if self.terminating else m.RetryTick(self._is_replaced()))
-                        self._receive_replies(self._machine.interval)
+                        self._receive_replies(self._next_retry())
         finally:
             for peer in self._peers:
                 peer.close()
@@ -134,9 +136,13 @@ class EngineMonitor:
                 if descriptor is not None:
                     os.close(descriptor)
 
+    def _next_retry(self) -> int:
+        """Return the clock's time in ns of the next RetryTick."""
+        return self._clock() + round(self._machine.interval * 1e9)
+
     def _handle(self, event: m.SupervisorEvent) -> None:
         """Pass an event to the state machine, and perform its instructions. Their results are events too."""
-        for instruction in self._machine.handle(event, time.monotonic()):
+        for instruction in self._machine.handle(event, self._clock() / 1e9):
             result = self._perform(instruction)
             if result is not None:
                 self._handle(result)
@@ -171,7 +177,8 @@ class EngineMonitor:
         """Wait at most one tick for a line from the engine or for its exit, and report the outcome."""
         ready: dict[int, int] = {}
         for _ in range(POLLS_PER_TICK):
-            ready = dict(self._poll.poll(TICK * 1000 / POLLS_PER_TICK))
+            due_ns = self._clock() + round(TICK * 1e9 / POLLS_PER_TICK)
+            ready = dict(self._poll.poll(self._clock.seconds_until(due_ns) * 1000))
             if ready or is_exiting(self._engine.pid):
                 break
         if self._pipe in ready:
@@ -206,7 +213,8 @@ class EngineMonitor:
         if self._pidfd is not None:
             poll = select.poll()
             poll.register(self._pidfd, select.POLLIN)
-            if not (all_threads_exited(self._engine.pid) or poll.poll(self._machine.interval * 1000)):
+            seconds = self._clock.seconds_until(self._next_retry())
+            if not (all_threads_exited(self._engine.pid) or poll.poll(seconds * 1000)):
                 self._handle(m.RetryTick())
                 return
         self._engine_died()
@@ -347,9 +355,8 @@ class EngineMonitor:
                 self._peers.pop().close()
             self._handle(m.TermEnded())
 
-    def _receive_replies(self, seconds: float) -> None:
-        """Pass the secondary's replies to the state machine for `seconds`, or until it is DONE."""
-        deadline = time.monotonic() + seconds
+    def _receive_replies(self, deadline_ns: int) -> None:
+        """Pass the secondary's replies to the state machine until `deadline_ns`, or until it is DONE."""
         poll = select.poll()
         for peer in self._peers:
             poll.register(peer.fileno(), select.POLLIN)
@@ -358,7 +365,7 @@ class EngineMonitor:
                 for message in peer.receive():
                     if not (self._managed and isinstance(message, messages.Refused)):
                         self._handle(m.PeerReply(message))
-            left = deadline - time.monotonic()
+            left = self._clock.seconds_until(deadline_ns)
             if left <= 0:
                 return
             poll.poll(left * 1000)
@@ -402,7 +409,8 @@ def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None, device
 
 def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevices | None) -> int:
     engine = HostIdentity(boot_id(), args.engine, args.started)
-    nbd = NbdMonitor(NbdServer(args.run_dir, args.uuid, devices)) if args.disks else None
+    clock = Clock()
+    nbd = NbdMonitor(NbdServer(args.run_dir, args.uuid, devices), clock) if args.disks else None
     with contextlib.ExitStack() as stack:  # closed before nbd.finish(): unread xenstore events would accumulate
         context = new_context()
         stack.callback(context.term)
@@ -411,7 +419,15 @@ def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevi
             ops = stack.enter_context(contextlib.closing(xen))
         connect = partial(_connect, context)
         monitor = EngineMonitor(
-            engine, args.domid, args.uuid, args.run_dir, args.lock, ops, timeout=args.timeout, connect=connect
+            engine,
+            args.domid,
+            args.uuid,
+            args.run_dir,
+            args.lock,
+            ops,
+            timeout=args.timeout,
+            connect=connect,
+            clock=clock,
         )
         signal.signal(signal.SIGTERM, lambda *_: setattr(monitor, "terminating", True))
         ops.query(args.domid)  # faults in the code that recovery needs

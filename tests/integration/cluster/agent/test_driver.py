@@ -28,6 +28,7 @@ from checkpointd.daemon.config import AgentOptions
 from checkpointd.demo.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
 from checkpointd.wire.keys import KeyStore
+from tests.support.clock import SkippingClock, long_timeouts
 from tests.support.fakes.local_host import FakeLocalHost
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, join, store_of
@@ -61,7 +62,8 @@ class Member:
     """One host. Its reads of etcd fail while `isolated` is set."""
 
     def __init__(self, server: EtcdCluster, directory: Path, lost: set[str]) -> None:
-        self.options = AgentOptions(state_dir=directory / "state", run_dir=directory / "run", timeout_factor=100)
+        self.options = AgentOptions(state_dir=directory / "state", run_dir=directory / "run")
+        self.clock = SkippingClock()
         self.keys = KeyStore(self.options.state_dir / "keys")
         key, port = self.keys.own().public.decode(), free_port()
         self.host = Host(
@@ -83,7 +85,7 @@ class Member:
 
     def start(self) -> None:
         self.metrics = AgentMetrics()
-        parts: dict[str, Any] = {"store": self, "local": self.local, "metrics": self.metrics}
+        parts: dict[str, Any] = {"store": self, "local": self.local, "metrics": self.metrics, "clock": self.clock}
         self.agent = self.stack.enter_context(
             Agent(self.options, self.host, self.store.read(), record=self.events.append, **parts)
         )
@@ -159,7 +161,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
 def cluster(server: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     monkeypatch.setattr(driver, "POLL_INTERVAL", 3600.0)
     clear(server)
-    with ExitStack() as stack:
+    with long_timeouts(), ExitStack() as stack:
         yield Cluster(server, tmp_path, stack)
 
 
@@ -303,6 +305,24 @@ def test_prepare_standby_hung_peer_that_dies_is_replaced(cluster: Cluster, monke
     assert beta.call("report")["secondary_ready"]
     beta.stop()
     assert alpha.wait_protected(uuid).standby == gamma.host.id
+
+
+def test_move_to_unreachable_host_is_cancelled_when_its_timer_expires(cluster: Cluster) -> None:
+    alpha, beta, gamma = cluster.start()
+    uuid = alpha.protect(1)
+    alpha.wait_protected(uuid)
+    gamma.stop()
+    spec = alpha.store.read().guests[uuid].spec
+    alpha.call("wake")
+    until(lambda: alpha.has_event("host-down"), "the loss of gamma")
+    alpha.store.update_spec(uuid, spec, replace(spec, move_to=gamma.host.id))
+
+    def is_cancelled() -> bool:
+        alpha.call("wake")  # the clock advances only when the agent's loop runs
+        return alpha.store.read().guests[uuid].spec.move_to is None
+
+    alpha.clock.expire(is_cancelled, "the cancellation")
+    assert alpha.wait_protected(uuid).standby == beta.host.id
 
 
 def test_report_unchanged_is_not_sent_again(cluster: Cluster) -> None:

@@ -20,6 +20,7 @@ from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.util.errors import StateError
 from checkpointd.wire.keys import KeyStore
 from tests.support.processes import TIMEOUT, until
+from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
 from tests.support.rigs.etcd import etcd_cluster
 
 if TYPE_CHECKING:
@@ -53,14 +54,15 @@ def scrape(port: int) -> str:
         return str(reply.read().decode())
 
 
-def test_agent_restarts_switchover_and_power_failure_lose_no_write(directory: Path) -> None:
+def test_agent_restarts_switchover_and_power_failure_lose_no_write(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_skipping_clocks(directory, monkeypatch)
     with (
         etcd_cluster(directory / "etcd") as etcd,
         ClusterHost(directory / "a", "alpha") as alpha,
         ClusterHost(directory / "b", "beta") as beta,
     ):
-        for host in (alpha, beta):  # an overloaded machine must not look like a lost host
-            host.rig.environment |= {"CHECKPOINTD_TIMEOUT_FACTOR": "20", "CHECKPOINTD_PEER_TIMEOUT": "5s"}
         port = free_port()
         agent = alpha.rig.start("agent", "agent", f"--metrics=127.0.0.1:{port}").ready()
         assert "checkpointd_cluster_frozen{" not in scrape(port)
@@ -92,6 +94,7 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(directory: Pa
         until(lambda: is_protected(beta, info.uuid), "protection on beta")
         until(lambda: alpha.rig.status("secondary")["domains"][0]["state"] == "standby", "a replica on alpha")
         beta.power_off()
+        time_out_owner(alpha)
         result = load.stop()  # reads all its keys once more
         transport.close()
         assert (result.violations, result.unanswered) == ((), 0)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.cluster.local import admission
-from checkpointd.cluster.local.local_host import LocalHost
+from checkpointd.cluster.local.local_host import CHECK_VALIDITY, LocalHost
 from checkpointd.cluster.local.services import SECONDARY, stop_secondary
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
@@ -24,11 +24,13 @@ from checkpointd.demo.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UnsupportedGuestError
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
 from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until
+from tests.support.rigs.cluster_clocks import use_skipping_clocks
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 MARK = "LOCAL_HOST_TEST"  # in the environment of all processes of a test
@@ -50,10 +52,13 @@ class Member:
             bulk_port=free_port(),
         )
         self.id = self.host.id
+        self.now_ns = 0
         self.restart_agent()
 
     def restart_agent(self) -> None:
-        self.local = LocalHost(run_dir=self.run_dir, state_dir=self.state_dir, host=self.host)
+        self.local = LocalHost(
+            run_dir=self.run_dir, state_dir=self.state_dir, host=self.host, clock=Clock(lambda: self.now_ns)
+        )
 
     def observe(self) -> HostReport:
         return self.local.observe(
@@ -147,7 +152,7 @@ def kill(*pids: int) -> None:
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setenv(MARK, str(tmp_path))
     monkeypatch.setenv("CHECKPOINTD_DISK_JOURNAL", "4MiB")
-    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "1h")  # an overloaded machine is no failure
+    use_skipping_clocks(tmp_path, monkeypatch)
     try:
         yield Site(tmp_path)
     finally:
@@ -338,8 +343,11 @@ def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, mon
         assert not [path for path in site.b.run_dir.rglob("*") if path.is_file()]
     assert local.prepare_standby(site.spec, site.a.host) is None
     with monkeypatch.context() as patched:
-        patched.setattr(admission, "prepare", lambda *_, **__: pytest.fail("checked again"))
-        assert local.prepare_standby(site.spec, site.a.host) is None
+        checks: list[object] = []
+        patched.setattr(admission, "prepare", lambda *arguments, **_: checks.append(arguments))
+        assert (local.prepare_standby(site.spec, site.a.host), checks) == (None, [])
+        site.b.now_ns += round((CHECK_VALIDITY + 1) * 1e9)
+        assert (local.prepare_standby(site.spec, site.a.host), len(checks)) == (None, 1)
     (volume,) = local.hypervisor.volume_paths(info).values()
     volume.rename(volume.with_suffix(".aside"))
     volume.write_bytes(b"x" * (1 << 20))

@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import clock
 from tests.support.rigs.xen_primary import PrimaryHost, primary_host
 
 
 @pytest.fixture
-def host(tmp_path: Path) -> Iterator[PrimaryHost]:
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PrimaryHost]:
+    """The timeouts of its supervisors expire only on request."""
+    monkeypatch.setenv(clock.DIRECTORY_VARIABLE, str(tmp_path))
     with primary_host(tmp_path) as made:
         yield made

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -18,7 +17,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.machine import CleanupDone
-from checkpointd.hypervisor.xen.recovery.supervisor import TICK, EngineMonitor
+from checkpointd.hypervisor.xen.recovery.supervisor import POLLS_PER_TICK, TICK, EngineMonitor
 from checkpointd.net import state as output_state
 from checkpointd.net.state import OutputState
 from checkpointd.util.errors import OwnershipError
@@ -33,8 +32,9 @@ from checkpointd.wire.messages import (
     Message,
     Refused,
 )
+from tests.support.clock import STEP_NS
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID
-from tests.support.processes import TIMEOUT, command_line, delayed_exit, until
+from tests.support.processes import TIMEOUT, command_line, delayed_exit, stop_process, until
 from tests.support.rigs.wire import SESSION, Rig, answer, received, wire_rig
 from tests.support.rigs.xen_primary import PrimaryHost
 
@@ -63,15 +63,13 @@ def wait_released(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("whom", ["engine", "its process group"])
-def test_engine_killed_resumes_guest_promptly(host: PrimaryHost, whom: str) -> None:
+def test_engine_killed_resumes_guest_before_any_timeout(host: PrimaryHost, whom: str) -> None:
     engine = host.engine()
-    started = time.monotonic()
     if whom == "engine":
         engine.kill()
     else:
         os.killpg(engine.pid, signal.SIGKILL)
     until(host.recovered, "recovery")
-    assert time.monotonic() - started < 5.0  # a few ms on an idle machine
     assert not host.domain.has("paused")
     until(lambda: engine_state.load(host.run_dir, DOMID) is None, "removal of the state")
 
@@ -113,9 +111,11 @@ def test_terminal_hangup_kills_engine_but_not_supervisor(host: PrimaryHost) -> N
     until(host.recovered, "recovery")
 
 
-def test_engine_stopped_is_killed_after_timeout(host: PrimaryHost) -> None:
-    engine = host.engine(timeout=2 * TICK)
-    engine.send_signal(signal.SIGSTOP)
+def test_engine_stopped_is_killed_after_timeout(rig: Rig, host: PrimaryHost) -> None:
+    ticks = 200
+    engine = host.engine(timeout=ticks * TICK, peer=rig)  # with a peer, the supervisor outlasts the skipped time
+    stop_process(engine.pid)
+    host.clock_of(host.supervisors[0]).advance((ticks + 2) * POLLS_PER_TICK * STEP_NS)  # each step ends one poll
     until(host.recovered, "recovery")
     assert engine.wait(TIMEOUT) == -signal.SIGKILL
 
@@ -136,7 +136,7 @@ def test_engine_failure_is_reported_to_secondary(rig: Rig, host: PrimaryHost) ->
     assert received(rig, EngineLost)[-1] == EngineLost(UUID, GuestCondition.STRANDED, f"engine {engine.pid} died")
     assert host.domain.has("suspended"), "nothing is undone before it is gone"
     host.send(engine, "exit")
-    assert engine.wait(TIMEOUT) in (0, -signal.SIGKILL)  # killed if the exit took too long
+    assert engine.wait(TIMEOUT) == 0
     count = len(received(rig, EngineLost))
     until(lambda: len(received(rig, EngineLost)) > count, "messages from the supervisor")
 
@@ -243,7 +243,7 @@ def test_engine_lost_is_repeated_until_new_engine_starts(rig: Rig, host: Primary
     until(lambda: len(received(rig, EngineLost)) >= count + 3, "messages until the new engine's HELLO")
     assert host.domain.has("suspended"), "the old supervisor has touched a new engine's guest"
     rig.secondary.server._on_control = rig.secondary.on_control  # the session has ended, so its messages are dropped
-    host.wait_gone(host.supervisors[0])
+    host.clock_of(host.supervisors[0]).expire(lambda: host.gone(host.supervisors[0]), "the old supervisor's exit")
     assert host.domain.has("suspended")
 
 

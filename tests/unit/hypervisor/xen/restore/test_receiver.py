@@ -7,6 +7,7 @@ import struct
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,17 +19,7 @@ from checkpointd.stream.writer import record
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import (
-    CONFIG,
-    PATIENCE,
-    PATIENT,
-    SHORT_DOMAIN,
-    SHORT_STALL,
-    STATIC,
-    UUID,
-    devices,
-    tail,
-)
+from tests.support.fakes.xl_guest import CONFIG, PATIENCE, PATIENT, SHORT_DOMAIN, STATIC, UUID, devices, tail
 from tests.support.processes import stop_process, until
 
 
@@ -145,11 +136,12 @@ def test_release_of_already_unpaused_domain_succeeds(xen: FakeDomains, by: str) 
 
 
 def test_stalled_xl_times_out_without_partial_seal(xen: FakeDomains) -> None:
-    receiver = XlReceiver(xen, UUID, limits=SHORT_STALL)
+    receiver = XlReceiver(xen, UUID, limits=PATIENT)
     try:
         start_and_hold(receiver)
         domain = xen.the(UUID)
         stop_process(domain["xl"])
+        receiver._limits = replace(PATIENT, stall=0.05)
         with pytest.raises(HypervisorError, match="read nothing for"):
             receiver.feed(one_page(1) * 2000)  # more than any pipe takes
         full = receiver.unread

@@ -1,0 +1,58 @@
+"""Every short timeout of the product is lengthened in tests, or has a reason not to be."""
+
+from __future__ import annotations
+
+import inspect
+import re
+
+import pytest
+
+from checkpointd.cluster import rpc
+from checkpointd.daemon import control
+from checkpointd.hypervisor.embedded import incoming
+from tests.support import ROOT
+from tests.support.clock import FIXED_TIMEOUTS
+from tests.support.timeouts import ALL, LONG, expiring
+
+SHORT = 30.0  # s; a machine that delays a process for longer also exceeds the limits of the tests
+DEFINITION = re.compile(r"^(\w*(?:TIMEOUT|GRACE|PATIENCE))(?:: Final)? = (\S+)", re.MULTILINE)
+UNCHANGED = {
+    "block.nbd_device.TIMEOUT": "the kernel applies it, and the tests have a fake",
+    "block.nbd_machine.STOPPED_TIMEOUT": "runs only while the server is stopped by a signal",
+    "block.nbd_server.EXIT_TIMEOUT": "the server is then killed, with the same result",
+    "hypervisor.embedded.host.DRAIN_TIMEOUT": "always expires if output is buffered; clients repeat their requests",
+    "hypervisor.xen.last_domain.RECREATE_TIMEOUT": "its tests pass a clock",
+    "hypervisor.xen.recovery.supervisor.EMULATOR_TIMEOUT": "the next attempt continues the request",
+    "hypervisor.xen.toolstack.lifecycle.MONITOR_TIMEOUT": "its tests pass a clock",
+    "hypervisor.xen.toolstack.requirements.OVS_TIMEOUT": "ovs-vsctl applies it, and the tests have a fake",
+    "primary.disk.checksums.REQUEST_TIMEOUT": "the request is repeated",
+    "primary.peer.EXIT_CHECK_TIMEOUT": "always expires while the secondary runs; the check is repeated",
+    "primary.watchdog.EXIT_GRACE": "a delay, which always passes",
+    "secondary.service.MIN_TICKS_PER_TIMEOUT": "a count",
+}
+
+
+def test_every_short_timeout_is_classified() -> None:
+    package = ROOT / "checkpointd"
+    defined = {
+        ".".join((*path.relative_to(package).with_suffix("").parts, constant)): value
+        for path in package.rglob("*.py")
+        for constant, value in DEFINITION.findall(path.read_text(encoding="utf-8"))
+    }
+    short = {name for name, value in defined.items() if value[0].isdigit() and float(value) < SHORT}
+    listed = {*ALL, *UNCHANGED}
+    on_a_clock = {name.removeprefix("checkpointd.") for name in FIXED_TIMEOUTS}
+    assert short - listed - on_a_clock == set(), "add these to LENGTHENED"
+    assert listed - defined.keys() == set(), "these no longer exist"
+
+
+def test_default_argument_and_derived_constant_are_lengthened() -> None:
+    assert inspect.signature(rpc.fetch_reports).parameters["timeout"].default == LONG
+    assert incoming.START_TIMEOUT > LONG
+
+
+@pytest.mark.expiring("daemon.control.REPLY_TIMEOUT")
+def test_expiring_shortens_only_the_named_timeout_until_its_end() -> None:
+    with expiring("daemon.control.REQUEST_TIMEOUT", after=0.25):
+        assert (control.REPLY_TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, 0.25)
+    assert (control.REPLY_TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, LONG)
