@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 # PRODUCT, or a JSON object with the seconds of each timeout that may expire; null: the product's value.
 VARIABLE = "TEST_TIMEOUTS"
 PRODUCT = "product"  # nothing is lengthened: for campaigns, UML and the lab
+WITH_PRODUCT_TIMEOUTS = ("env", f"{VARIABLE}={PRODUCT}")  # a prefix for pytest on another machine
 LONG = 120.0  # s; longer than a test waits for a condition, so a test that depends on an expiry fails
 
 LENGTHENED = {

@@ -11,6 +11,7 @@ import pytest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT
+from tests.support.timeouts import WITH_PRODUCT_TIMEOUTS
 
 CHECKOUT = "/root/checkout"  # without the product's sources, so that the tests use what pip has installed
 LIMIT = 5400  # s for one file; the slowest, test_xl_restorer, takes 35 minutes on two idle cores
@@ -22,7 +23,7 @@ def run_inside(host: Machine, record: Callable[[str, object], None], *argv: str,
     property that its tests record.
     """
     host.put(CHECKOUT, ROOT / "pyproject.toml", ROOT / "tests")
-    command = shlex.join(["timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *argv])
+    command = shlex.join([*WITH_PRODUCT_TIMEOUTS, "timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *argv])
     # Debian's older pytest raises warnings itself, so they are not errors. Its stack dump of a slow test can crash the
     # interpreter, because it reads running frames.
     result = host.ssh(
