@@ -33,10 +33,10 @@ UNCHANGED = {
 
 
 def test_every_short_timeout_is_classified() -> None:
-    package = ROOT / "checkpointd"
     defined = {
-        ".".join((*path.relative_to(package).with_suffix("").parts, constant)): value
-        for path in package.rglob("*.py")
+        ".".join((*path.relative_to(ROOT).with_suffix("").parts, constant)).removeprefix("checkpointd."): value
+        for package in ("checkpointd", "primary", "secondary")
+        for path in (ROOT / package).rglob("*.py")
         for constant, value in DEFINITION.findall(path.read_text(encoding="utf-8"))
     }
     short = {name for name, value in defined.items() if value[0].isdigit() and float(value) < SHORT}

@@ -101,6 +101,7 @@ def test_restart_within_epoch_keeps_later_writes(sides: tuple[KillableWriter, Wr
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, b"y" * (512 << 10))]
 
 
+@pytest.mark.expiring("native.write_log.WRITER_TIMEOUT", after=0.05)
 def test_writer_killed_during_write_can_be_replaced(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, _ = sides
     writer.write(0, 0, b"a" * 4096)
