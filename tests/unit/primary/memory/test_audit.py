@@ -8,7 +8,7 @@ from checkpointd.wire.frames import AUDIT_ENTRY
 
 KEY = DigestKey(bytes(32))
 PFNS = 4096
-WAIT = 60.0
+WAIT = 10
 
 
 def entries(*pfns: int) -> bytes:
