@@ -248,6 +248,7 @@ class RelinquishDone(SecondaryEvent):
 
     relinquished: bool  # False: the guest may have run here, or the record could not be changed
     now_ns: int
+    unsynced: bool = False  # the write has failed, but the record names the primary, so the guest cannot start here
 
 
 @dataclass(frozen=True, slots=True)

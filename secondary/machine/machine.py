@@ -722,13 +722,14 @@ class SecondaryMachine(MachineState):
         failover = self.failover
         term = self.term - 1 if failover.has_term else self.term
         same = event.term == term and (failover.step is FailoverStep.RESUMED or event.epoch == self.session.handover)
-        if same and not (failover.relinquish_tried or self.storing_term or self.suspect):
-            failover.relinquish_tried = True
+        if same and not (failover.relinquish or self.storing_term or self.suspect):
+            failover.relinquish = ev.Relinquish(event.term, event.epoch)
             self._enter(SecondaryState.PROMOTING, self.reason)  # nothing is retried in this state
-            self._emit(ev.Relinquish(event.term, event.epoch))
+            self._emit(failover.relinquish)
 
     def _on_relinquish_done(self, event: ev.RelinquishDone) -> None:
         assert self.reason is not None, "a step of the promotion has failed"
+        self.failover.relinquish_unsynced = event.unsynced
         if event.relinquished:
             self.failover.enter(FailoverStep.NONE)
             self._invalidate(problems.relinquished(self.reason))
@@ -806,7 +807,7 @@ class SecondaryMachine(MachineState):
     def _start_promotion(self, reason: Problem) -> None:
         """Start the guest here, because the old one is proven to be stopped."""
         self.failover.enter(FailoverStep.FENCED)
-        self.failover.relinquish_tried = False
+        self.failover.relinquish, self.failover.relinquish_unsynced = None, False
         self.session.delayed_replies = None  # they are outdated; the engine repeats its HELLO, and is refused
         self._suspend_epochs()
         self._enter(SecondaryState.PROMOTING, reason)
@@ -822,7 +823,9 @@ class SecondaryMachine(MachineState):
             self._start_fence(FailoverStep.AWAITING_OVERRIDE)
             return
         self._enter(SecondaryState.PROMOTING, self.reason)
-        if step is FailoverStep.FENCED:
+        if self.failover.relinquish and self.failover.relinquish_unsynced:
+            self._emit(self.failover.relinquish)
+        elif step is FailoverStep.FENCED:
             handover = self.committed if self.handover else None
             complete = self.handover or not (self.defects or self.peer.ahead_ns)
             merge = self.session.needs_overlay

@@ -11,7 +11,7 @@ from checkpointd.secondary.machine.peer_state import OldGuestStatus, PeerState
 
 if TYPE_CHECKING:
     from checkpointd.ha.ownership import Ownership
-    from checkpointd.secondary.machine.events import Instruction, SecondaryEvent
+    from checkpointd.secondary.machine.events import Instruction, Relinquish, SecondaryEvent
     from checkpointd.util.problem import Problem
 
 # ns; retry interval after a failure to fence, store the term or start the guest. The guest is down meanwhile, but
@@ -134,7 +134,8 @@ class FailoverProgress:
     step: FailoverStep = FailoverStep.NONE
     attempt: int = 0  # number of the last probe or fence; results of earlier ones are ignored
     retry_ns: int = 0  # in FAILED: when to retry
-    relinquish_tried: bool = False  # for this promotion. After a failure, only its start is retried
+    relinquish: Relinquish | None = None  # this promotion's attempt. After a failure, only the start is retried
+    relinquish_unsynced: bool = False  # see RelinquishDone. Then only `relinquish` is retried
     fence_withheld: bool = False  # the engine restart has timed out, but the host is spared for its other guests
     override_reason: Problem | None = None  # why the current attempt needs `failover --force`
     # The machine's `defects` when the last attempt started. An operator's override covers only these.

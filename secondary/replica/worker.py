@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import shutil
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -488,8 +488,12 @@ class ReplicaWorker:
             record = records.update(self._uuid, lambda old: old.relinquished() if is_undoable(old) else old)
             failpoints.point("secondary.after-relinquish")
         except (CheckpointdError, OSError) as error:
-            log.error("%s: Cannot return the guest to its primary, so its start is retried here. %s", self._uuid, error)
-            return RelinquishDone(False, self._clock())
+            unsynced = False
+            with suppress(StateError):  # a write can fail after it has replaced the record
+                unsynced = records.load(self._uuid).owner is Side.PEER
+            retried = "that is retried" if unsynced else "its start is retried here"
+            log.error("%s: Cannot return the guest to its primary, so %s. %s", self._uuid, retried, error)
+            return RelinquishDone(False, self._clock(), unsynced)
         return RelinquishDone(record.owner is Side.PEER, self._clock())
 
     def _remove_image(self) -> None:
