@@ -1,4 +1,4 @@
-"""Runs each Hypothesis state machine on random examples for `--minutes`. The regular suite uses fixed examples.
+"""Runs each Hypothesis state machine on random examples for `--minutes`, and the simulation on `--schedules` seeds.
 
 A failure prints its steps, which can be added as a regression test next to the model.
 """
@@ -6,14 +6,19 @@ A failure prints its steps, which can be added as a regression test next to the 
 from __future__ import annotations
 
 import importlib.util
+import logging
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
+
+from tests.support.docs import report
+from tests.support.simulation.schedules import MODES, explore
 
 UNIT = Path(__file__).parents[1] / "unit"
 MODELS = sorted(path for path in UNIT.rglob("test_*.py") if "RuleBasedStateMachine" in path.read_text("utf-8"))
@@ -44,3 +49,20 @@ def test_model_with_random_examples_keeps_its_invariants(path: Path, request: py
         end = time.monotonic() + 60 * request.config.getoption("--minutes", 5.0) / len(found)
         while time.monotonic() < end:
             run_state_machine_as_test(machine, settings=chosen)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("mode", MODES)
+def test_random_schedules_violate_nothing(
+    mode: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.CRITICAL, "checkpointd")  # each captured error would keep its simulation in memory
+    count, began = request.config.getoption("--schedules", 10_000), time.process_time()
+    events = Counter(event.partition(": ")[2] for seed in range(count) for event in explore(mode, seed).history)
+    report.write_section(
+        f"simulation-{mode}",
+        f"Commit {report.commit()}, {time.strftime('%Y-%m-%d')}: **{count:,} schedules of the {mode}, no violation**, "
+        f"in {time.process_time() - began:.0f} CPU s.\nThe guest was promoted "
+        f"{events['guest resumes from the replica']:,} times, and booted {events['guest boots']:,} times.\n"
+        f"Machine: {report.machine()}.\n",
+    )

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.schema import ClusterState, Guest
-from tests.support.cluster_model.simulation import LATENCY, UUID
+from tests.support.simulation.event_loop import LATENCY, EventLoop
+from tests.support.simulation.host import UUID
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -15,12 +16,11 @@ if TYPE_CHECKING:
     from checkpointd.cluster.schema import GuestSpec, Host
     from checkpointd.ha.cluster_record import ClusterRecord
     from checkpointd.util.problem import Problem
-    from tests.support.cluster_model.simulation import Simulation
 
 
 class Etcd:
-    def __init__(self, simulation: Simulation, hosts: list[Host], spec: GuestSpec, record: ClusterRecord) -> None:
-        self._simulation = simulation
+    def __init__(self, loop: EventLoop, hosts: list[Host], spec: GuestSpec, record: ClusterRecord) -> None:
+        self._loop = loop
         self.hosts, self.spec, self.history = {host.id: host for host in hosts}, spec, [record]
         self.frozen: Problem | None = None
         self.quorum = True
@@ -45,8 +45,8 @@ class Etcd:
 
     def write(self, action: a.Swap | a.UpdateSpec | a.Freeze, applied: Callable[[], object]) -> None:
         def apply() -> None:
-            if not self.quorum and self._simulation.rng.random() < 0.9:
-                self._simulation.after(1, apply)  # it may be committed when the quorum returns
+            if not self.quorum and self._loop.rng.random() < 0.9:
+                self._loop.after(1, apply)  # it may be committed when the quorum returns
                 return
             self.pending -= isinstance(action, a.Swap)
             if self.quorum:
@@ -54,13 +54,14 @@ class Etcd:
                 applied()
 
         self.pending += isinstance(action, a.Swap)
-        self._simulation.after(self.delay + 10 * LATENCY, apply)
+        self._loop.after(self.delay + 10 * LATENCY, apply)
 
     def _apply(self, action: a.Swap | a.UpdateSpec | a.Freeze) -> None:
         match action:
             case a.Swap(_, old, new) if self.matches(old) and not self.frozen:
                 self.history.append(new)
-                self._simulation.log(f"etcd: {new}")
+                owner, standby = self.hosts[new.owner].name, self.hosts[new.standby].name if new.standby else "none"
+                self._loop.publish(f"etcd: term {new.term}, owner {owner}, standby {standby} ({new.cause})")
             case a.UpdateSpec(_, old_spec, new_spec) if old_spec == self.spec:
                 self.spec = new_spec
             case a.Freeze(_, reason):

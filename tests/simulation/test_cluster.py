@@ -1,6 +1,6 @@
 """The failure schedules of docs/design/cluster.md, and the seven planted bugs. A is the owner, B the standby.
 
-Besides each test's assertions, the model checks every reply to a client, and settle() requires protection.
+Besides each test's assertions, the simulation checks every reply to a client, and settle() requires protection.
 """
 
 from __future__ import annotations
@@ -8,44 +8,36 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.cluster.machine import actions, reconciler
-from checkpointd.cluster.reports import DomainState, EngineState, ReplicaState
+from checkpointd.cluster.reports import EngineState, ReplicaState
 from checkpointd.cluster.schema import Desired, Drain
-from checkpointd.ha import arbiter
 from checkpointd.ha.cluster_record import Cause
-from checkpointd.primary.machine.events import SendHandover
-from checkpointd.secondary.machine.cluster import ClusterMachine, admits
 from checkpointd.util.domain_info import EndReason
 from tests.support import ROOT
-from tests.support.cluster_model import daemons
-from tests.support.cluster_model.etcd import Etcd
-from tests.support.cluster_model.host_state import UNREACHABLE, HostState
-from tests.support.cluster_model.world import CHANNELS, World
+from tests.support.simulation import bugs
+from tests.support.simulation.cluster import Cluster
+from tests.support.simulation.event_loop import ViolationError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.secondary.machine import FailoverPolicy
-
 
 @pytest.fixture
-def world() -> World:
-    return World.protected()
+def world() -> Cluster:
+    return Cluster()
 
 
-def hand_over(world: World) -> None:
+def hand_over(world: Cluster) -> None:
     """Request a switchover to B, and stop as soon as A has stored the handover."""
     a, b, _ = world.hosts
     world.etcd.edit_spec(move_to=b.id)
     world.wait(lambda: a.engine_state is EngineState.HANDED_OVER)
 
 
-def causes(world: World) -> list[Cause]:
+def causes(world: Cluster) -> list[Cause]:
     """Return the causes of the terms since the guest was first protected, other than changes of the standby."""
     return [record.cause for record in world.etcd.history if record.cause not in (Cause.PROTECT, Cause.STANDBY)]
 
@@ -54,14 +46,14 @@ def causes(world: World) -> list[Cause]:
 
 
 @pytest.mark.parametrize("fault", ["ack lost", "engine", "standby", "owner"])
-def test_switchover_interrupted_before_handover_is_an_ordinary_failure(world: World, fault: str) -> None:
+def test_switchover_interrupted_before_handover_is_an_ordinary_failure(world: Cluster, fault: str) -> None:
     a, b, _ = world.hosts
     world.etcd.edit_spec(move_to=b.id)
     world.wait(lambda: a.domain is not None and a.domain.suspended)
     match fault:
         case "ack lost":
-            world.cut.add(("replication", b.name, a.name))
-            world.after(8, world.cut.clear)
+            world.network.cut.add(("replication", b.name, a.name))
+            world.after(8, world.network.cut.clear)
         case "engine":
             a.kill_engine()
         case "standby":
@@ -73,35 +65,35 @@ def test_switchover_interrupted_before_handover_is_an_ordinary_failure(world: Wo
 
 
 @pytest.mark.parametrize("slower", [0, 1])
-def test_switchover_engine_dies_after_handover_one_host_continues(world: World, slower: int) -> None:
+def test_switchover_engine_dies_after_handover_one_host_continues(world: Cluster, slower: int) -> None:
     hand_over(world)
     world.hosts[0].kill_engine()
-    world.cut |= world.links(world.hosts[slower], None, "etcd")
+    world.network.cut |= world.links(world.hosts[slower], None, "etcd")
     assert world.serving(8) == [world.hosts[1 - slower]]
     world.repair()
     world.settle()
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-def test_switchover_owner_dies_after_handover_standby_completes(world: World, *, arrives: bool) -> None:
+def test_switchover_owner_dies_after_handover_standby_completes(world: Cluster, *, arrives: bool) -> None:
     a, b, _ = world.hosts
-    world.dropped |= set() if arrives else {SendHandover}
+    world.network.dropped |= set() if arrives else {"Handover"}
     hand_over(world)
     a.power_off()
     assert world.settle() is b
     assert causes(world) == [Cause.SWITCHOVER if arrives else Cause.FAILOVER]
 
 
-def test_switchover_handover_lost_owner_continues_alone(world: World) -> None:
+def test_switchover_handover_lost_owner_continues_alone(world: Cluster) -> None:
     a = world.hosts[0]
-    world.dropped.add(SendHandover)
+    world.network.dropped.add("Handover")
     hand_over(world)
     assert world.serving(9) == []
     assert world.settle() is a
     assert (causes(world), a.problem) == ([], "switchover-failed")
 
 
-def test_switchover_start_fails_standby_relinquishes(world: World) -> None:
+def test_switchover_start_fails_standby_relinquishes(world: Cluster) -> None:
     a, b, _ = world.hosts
     domain, b.start_fails = a.domain, True
     hand_over(world)
@@ -114,13 +106,13 @@ def test_switchover_start_fails_standby_relinquishes(world: World) -> None:
 
 
 @pytest.mark.parametrize("has_run", [True, False])
-def test_switchover_winner_loses_power_former_owner_waits(world: World, *, has_run: bool) -> None:
+def test_switchover_winner_loses_power_former_owner_waits(world: Cluster, *, has_run: bool) -> None:
     a, b, c = world.hosts
     domain = a.domain
     c.power_off()
     hand_over(world)
-    world.cut |= world.links(a, b, "agents")
-    world.wait(lambda: b in world.replied if has_run else world.etcd.record.owner == b.id)
+    world.network.cut |= world.links(a, b, "agents")
+    world.wait(lambda: b in world.oracles.replied if has_run else world.etcd.record.owner == b.id)
     b.power_off()
     assert (world.serving(30), a.domain) == ([], domain)
     world.repair()
@@ -129,7 +121,7 @@ def test_switchover_winner_loses_power_former_owner_waits(world: World, *, has_r
 
 
 @pytest.mark.parametrize("target", [1, 2])
-def test_switchover_without_its_command_completes(world: World, target: int) -> None:
+def test_switchover_without_its_command_completes(world: Cluster, target: int) -> None:
     world.etcd.edit_spec(move_to=world.hosts[target].id)
     assert world.settle() is world.hosts[target]
     assert causes(world) == [Cause.SWITCHOVER]
@@ -140,19 +132,19 @@ def test_switchover_without_its_command_completes(world: World, target: int) -> 
 
 
 @pytest.mark.parametrize("swap_delay", [0, 5])
-def test_cut_link_one_swap_wins(world: World, swap_delay: int) -> None:
+def test_cut_link_one_swap_wins(world: Cluster, swap_delay: int) -> None:
     a, b, _ = world.hosts
     world.etcd.delay = swap_delay
-    world.cut |= world.links(a, b, "replication")
+    world.network.cut |= world.links(a, b, "replication")
     world.run(6)
     world.etcd.delay = 0
     assert world.settle() is a
     assert (causes(world), b.replica_state) == ([], None)
 
 
-def test_isolated_owner_never_replies_and_is_destroyed_later(world: World) -> None:
+def test_isolated_owner_never_replies_and_is_destroyed_later(world: Cluster) -> None:
     a, b, _ = world.hosts
-    world.cut |= world.links(a, None, *CHANNELS)
+    world.network.cut |= world.links(a, None, *Cluster.CHANNELS)
     assert world.serving(4) == [b]
     assert (world.serving(20), a.domain is not None) == ([b], True)
     world.repair()
@@ -160,7 +152,7 @@ def test_isolated_owner_never_replies_and_is_destroyed_later(world: World) -> No
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_host_lost_without_quorum_waits_for_quorum(world: World, lost: int) -> None:
+def test_host_lost_without_quorum_waits_for_quorum(world: Cluster, lost: int) -> None:
     survivor = world.hosts[1 - lost]
     world.etcd.quorum = False
     assert world.serving(10) == [world.hosts[0]]
@@ -170,28 +162,28 @@ def test_host_lost_without_quorum_waits_for_quorum(world: World, lost: int) -> N
     assert world.settle() is survivor
 
 
-def test_secondary_dies_during_swap_sends_nothing(world: World) -> None:
+def test_secondary_dies_during_swap_sends_nothing(world: Cluster) -> None:
     a, b, _ = world.hosts
     a.kill_agent()
     world.etcd.delay = 10
-    world.cut |= world.links(a, b, "replication")
+    world.network.cut |= world.links(a, b, "replication")
     world.wait(lambda: world.etcd.pending > 0)
     b.kill_secondary()
-    world.cut.clear()
+    world.network.cut.clear()
     blocked = world.serving(8) == []
     a.power_off()  # so that B cannot relinquish the guest
     world.etcd.delay = 0
     assert (world.settle(), blocked, causes(world)) == (b, True, [Cause.FAILOVER, Cause.BOOT])
 
 
-def test_owner_reboots_gate_refuses_until_swap(world: World) -> None:
+def test_owner_reboots_gate_refuses_until_swap(world: Cluster) -> None:
     """B's claim is in flight, and B is unreachable, when A reads that it is still the owner."""
     a, b, _ = world.hosts
     world.etcd.delay = 20
     a.power_off()
     world.wait(lambda: world.etcd.pending > 0)
     world.etcd.delay = 0
-    world.cut |= world.links(b, None, *CHANNELS)
+    world.network.cut |= world.links(b, None, *Cluster.CHANNELS)
     a.power_on()
     refused = not a.create_domain()
     world.run(25)
@@ -199,16 +191,16 @@ def test_owner_reboots_gate_refuses_until_swap(world: World) -> None:
     assert (world.settle(), refused, causes(world)) == (a, True, [Cause.BOOT])
 
 
-def test_guest_reboots_on_isolated_owner_standby_resumes(world: World) -> None:
+def test_guest_reboots_on_isolated_owner_standby_resumes(world: Cluster) -> None:
     a, b, _ = world.hosts
-    world.cut |= world.links(a, None, *CHANNELS)
+    world.network.cut |= world.links(a, None, *Cluster.CHANNELS)
     a.end_guest(EndReason.REBOOT)
     assert (world.serving(20), a.domain) == ([b], None)
     world.repair()
     assert (world.settle(), causes(world)) == (b, [Cause.FAILOVER])
 
 
-def test_both_hosts_lose_power_owner_boots(world: World) -> None:
+def test_both_hosts_lose_power_owner_boots(world: Cluster) -> None:
     a, b, _ = world.hosts
     a.power_off()
     b.power_off()
@@ -216,7 +208,7 @@ def test_both_hosts_lose_power_owner_boots(world: World) -> None:
     assert (world.settle(), causes(world)) == (a, [Cause.BOOT])
 
 
-def test_both_hosts_lose_power_standby_never_boots(world: World) -> None:
+def test_both_hosts_lose_power_standby_never_boots(world: Cluster) -> None:
     a, b, _ = world.hosts
     a.power_off()
     b.power_off()
@@ -224,23 +216,23 @@ def test_both_hosts_lose_power_standby_never_boots(world: World) -> None:
     assert (world.serving(400), b.create_domain(), causes(world)) == ([], False, [])
 
 
-def test_replaced_standby_returns_drops_replica(world: World) -> None:
+def test_replaced_standby_returns_drops_replica(world: Cluster) -> None:
     """B even has a claim, and sends its swap."""
     a, b, c = world.hosts
     a.frozen.add("agent")
-    world.cut |= world.links(a, b, "replication")
+    world.network.cut |= world.links(a, b, "replication")
     world.wait(lambda: b.replica_state is ReplicaState.CLAIMING)
     world.etcd.delay = 15
     world.wait(lambda: world.etcd.pending > 0)
     world.etcd.delay = 0
-    world.cut |= world.links(b, None, *CHANNELS)
+    world.network.cut |= world.links(b, None, *Cluster.CHANNELS)
     a.frozen.clear()
     world.run(20)
     world.repair()
     assert (world.settle(), world.etcd.record.standby, b.replica_state) == (a, c.id, None)
 
 
-def test_volumes_on_three_hosts_only_owner_boots(world: World) -> None:
+def test_volumes_on_three_hosts_only_owner_boots(world: Cluster) -> None:
     a, b, c = world.hosts
     for target in (b, c, a):
         world.etcd.edit_spec(move_to=target.id)
@@ -254,7 +246,7 @@ def test_volumes_on_three_hosts_only_owner_boots(world: World) -> None:
     assert world.settle() is a
 
 
-def test_owner_dies_during_resync_guest_waits_for_it(world: World) -> None:
+def test_owner_dies_during_resync_guest_waits_for_it(world: Cluster) -> None:
     a, b, c = world.hosts
     c.power_off()
     a.power_off()
@@ -268,7 +260,7 @@ def test_owner_dies_during_resync_guest_waits_for_it(world: World) -> None:
 
 
 @pytest.mark.parametrize("loss", ["backup", "marked as restored"])
-def test_owner_with_lost_state_is_blocked(world: World, loss: str) -> None:
+def test_owner_with_lost_state_is_blocked(world: Cluster, loss: str) -> None:
     """A reinstalled host has another ID, so no record names it."""
     a, b, c = world.hosts
     backup = a.record, a.disk
@@ -276,12 +268,12 @@ def test_owner_with_lost_state_is_blocked(world: World, loss: str) -> None:
     world.settle()
     a.power_off()
     c.power_off()
-    a.record, a.disk = backup if loss == "backup" else (a.record.restored(), backup[1])
+    a.store.record, a.disk = backup if loss == "backup" else (a.record.restored(), backup[1])
     world.repair()
     assert (world.serving(30), a.create_domain(), a.problem) == ([], False, "stale-state")
 
 
-def test_restored_etcd_freezes_and_guest_continues(world: World) -> None:
+def test_restored_etcd_freezes_and_guest_continues(world: Cluster) -> None:
     """A has missed the later terms, so it agrees with the backup."""
     a, b, _ = world.hosts
     backup = world.etcd.record
@@ -289,7 +281,7 @@ def test_restored_etcd_freezes_and_guest_continues(world: World) -> None:
     assert world.settle() is b
     world.etcd.restore(backup)
     world.run(3)
-    world.cut |= world.links(a, None, "agents")
+    world.network.cut |= world.links(a, None, "agents")
     a.power_on()
     assert (world.serving(30), a.domain, world.etcd.record) == ([b], None, backup)
     assert world.etcd.frozen is not None
@@ -299,14 +291,14 @@ def test_restored_etcd_freezes_and_guest_continues(world: World) -> None:
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_host_lost_third_host_protects_and_clients_wait_under_four_seconds(world: World, lost: int) -> None:
+def test_host_lost_third_host_protects_and_clients_wait_under_four_seconds(world: Cluster, lost: int) -> None:
     world.hosts[lost].power_off()
     world.run(1)
     assert world.serving(3) == [world.hosts[1 - lost]]
     world.wait(world.is_protected, 5)
 
 
-def test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks(world: World) -> None:
+def test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks(world: Cluster) -> None:
     a, b, _ = world.hosts
     a.power_off()
     world.wait(lambda: world.etcd.record.owner == b.id)
@@ -315,16 +307,16 @@ def test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks(w
     assert (world.settle(), causes(world)) == (b, [Cause.FAILOVER, Cause.BOOT])
 
 
-def test_unreachable_secondary_with_reachable_agent_is_retried_with_back_off(world: World) -> None:
+def test_unreachable_secondary_with_reachable_agent_is_retried_with_back_off(world: Cluster) -> None:
     a, b, c = world.hosts
     c.power_off()
-    world.cut |= world.links(a, b, "replication")
+    world.network.cut |= world.links(a, b, "replication")
     world.run(120)
     assert 3 <= sum(record.standby == b.id for record in world.etcd.history) <= 8
     assert world.serving(2) == [a]
 
 
-def test_guest_reboots_without_agent_and_etcd(world: World) -> None:
+def test_guest_reboots_without_agent_and_etcd(world: Cluster) -> None:
     a = world.hosts[0]
     world.etcd.quorum = False
     a.kill_agent()
@@ -334,7 +326,7 @@ def test_guest_reboots_without_agent_and_etcd(world: World) -> None:
 
 
 @pytest.mark.parametrize("start", ["checkpointd start", "xl create"])
-def test_guest_powered_off_stays_stopped_until_started(world: World, start: str) -> None:
+def test_guest_powered_off_stays_stopped_until_started(world: Cluster, start: str) -> None:
     a = world.hosts[0]
     for _ in range(2):
         a.end_guest(EndReason.POWEROFF)
@@ -346,7 +338,7 @@ def test_guest_powered_off_stays_stopped_until_started(world: World, start: str)
         assert world.settle() is a
 
 
-def test_switchover_to_a_host_that_is_down_fails_and_keeps_protection(world: World) -> None:
+def test_switchover_to_a_host_that_is_down_fails_and_keeps_protection(world: Cluster) -> None:
     a, _, c = world.hosts
     record = world.etcd.record
     c.power_off()
@@ -357,7 +349,7 @@ def test_switchover_to_a_host_that_is_down_fails_and_keeps_protection(world: Wor
 
 @pytest.mark.parametrize("third_host", [True, False])
 @pytest.mark.parametrize("drained", [0, 1])
-def test_drain_empties_the_host(world: World, drained: int, *, third_host: bool) -> None:
+def test_drain_empties_the_host(world: Cluster, drained: int, *, third_host: bool) -> None:
     host, other, c = world.hosts[drained], world.hosts[1 - drained], world.hosts[2]
     if not third_host:
         c.power_off()
@@ -367,7 +359,7 @@ def test_drain_empties_the_host(world: World, drained: int, *, third_host: bool)
     assert (world.is_protected(), other.problem) == (third_host, None if third_host else "no-standby")
 
 
-def test_drain_of_both_hosts_without_a_third_keeps_protection(world: World) -> None:
+def test_drain_of_both_hosts_without_a_third_keeps_protection(world: Cluster) -> None:
     a, b, c = world.hosts
     c.power_off()
     world.run(3)
@@ -376,7 +368,7 @@ def test_drain_of_both_hosts_without_a_third_keeps_protection(world: World) -> N
     assert (world.is_protected(), a.problem) == (True, "drain-blocked")
 
 
-def test_unprotect_leaves_the_guest_running_and_no_cluster_state(world: World) -> None:
+def test_unprotect_leaves_the_guest_running_and_no_cluster_state(world: Cluster) -> None:
     world.etcd.edit_spec(desired=Desired.UNMANAGED)
     world.run(10)
     assert world.serving(1) == [world.hosts[0]]
@@ -385,76 +377,30 @@ def test_unprotect_leaves_the_guest_running_and_no_cluster_state(world: World) -
 
 # -------------------------------------------------------------------- planted bugs
 
-STALE = "has replied without an acknowledged write"
-Step = reconciler._GuestStep
-
-
-def forget_claim_at_restart(patch: pytest.MonkeyPatch) -> None:
-    def machine(policy: FailoverPolicy, record: Ownership) -> ClusterMachine:
-        return ClusterMachine(policy, without_claim(record))
-
-    def without_claim(record: Ownership) -> Ownership:
-        return replace(record, cluster=record.cluster and replace(record.cluster, intent=0))
-
-    patch.setattr(daemons, "ClusterMachine", machine)
-    patch.setattr(daemons, "admits", lambda record, key, term: admits(without_claim(record), key, term))
-
-
-def reboot_without_the_standby(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(arbiter, "must_query_peer", lambda *_: False)
-
-
-def boot_after_a_read(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Step, "_boot", lambda self: actions.BootGuest(self.uuid, self.spec))
-    patch.setattr(HostState, "admit", lambda self, _: None if self.agent.quorum else UNREACHABLE)
-
-
-def claim_without_standby_and_term(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Etcd, "matches", lambda self, old: old.owner == self.record.owner)
-
-
-def swap_before_the_disk_sync(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(daemons.Secondary, "sync_disks", lambda _: None)
-
-
-def take_back_after_a_timeout(patch: pytest.MonkeyPatch) -> None:
-    original = Step._as_former_owner
-
-    def as_former_owner(self: Any) -> actions.Action | None:
-        if self.local.domain is DomainState.RUNNING and not self.local.engine:
-            return actions.UnblockOutput(self.uuid)
-        if self.local.held and self._has_lasted("waiting", reconciler.PEER_GRACE):
-            return actions.ResumeGuest(self.uuid)
-        return original(self)
-
-    patch.setattr(Step, "_as_former_owner", as_former_owner)
-
-
-def ignore_a_restore(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(reconciler, "_is_ahead", lambda *_: False)
+STALE = "^(lost write|two copies|output commit):"
 
 
 @pytest.mark.parametrize(
     ("plant", "schedule"),
     [
-        (forget_claim_at_restart, test_secondary_dies_during_swap_sends_nothing),
-        (reboot_without_the_standby, test_guest_reboots_on_isolated_owner_standby_resumes),
-        (boot_after_a_read, test_owner_reboots_gate_refuses_until_swap),
-        (claim_without_standby_and_term, test_replaced_standby_returns_drops_replica),
-        (swap_before_the_disk_sync, test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks),
-        (take_back_after_a_timeout, partial(test_switchover_winner_loses_power_former_owner_waits, has_run=True)),
-        (ignore_a_restore, test_restored_etcd_freezes_and_guest_continues),
+        (bugs.forget_claim_at_restart, test_secondary_dies_during_swap_sends_nothing),
+        (bugs.boot_without_querying_the_peer, test_guest_reboots_on_isolated_owner_standby_resumes),
+        (bugs.boot_after_a_read, test_owner_reboots_gate_refuses_until_swap),
+        (bugs.claim_without_standby_and_term, test_replaced_standby_returns_drops_replica),
+        (bugs.swap_before_the_disk_sync, test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks),
+        (bugs.take_back_after_a_timeout, partial(test_switchover_winner_loses_power_former_owner_waits, has_run=True)),
+        (bugs.ignore_a_restore, test_restored_etcd_freezes_and_guest_continues),
     ],
     ids=lambda each: getattr(each, "__name__", "schedule").removeprefix("test_")[:32],
 )
 def test_planted_bug_makes_a_stale_copy_reply(
-    world: World,
+    world: Cluster,
     monkeypatch: pytest.MonkeyPatch,
     plant: Callable[[pytest.MonkeyPatch], None],
-    schedule: Callable[[World], None],
+    schedule: Callable[[Cluster], None],
 ) -> None:
     plant(monkeypatch)
-    with pytest.raises(AssertionError, match=STALE):
+    with pytest.raises(ViolationError, match=STALE):
         schedule(world)
 
 

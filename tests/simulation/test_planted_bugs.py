@@ -1,0 +1,65 @@
+"""Random schedules find bugs that are planted in the product. Only a safety check of the simulation counts, and no
+assertion of a state machine. test_cluster.py has directed schedules for the cluster's bugs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from tests.support.simulation import bugs
+from tests.support.simulation.event_loop import ViolationError
+from tests.support.simulation.schedules import explore
+
+SCHEDULES = 300  # at most; each bug shows within about 100
+STALE = "two copies|lost write|output commit"
+
+
+def search(mode: str) -> None:
+    """Raise the first violation of safety."""
+    for seed in range(SCHEDULES):
+        try:
+            explore(mode, seed)
+        except ViolationError as violation:
+            if not str(violation).startswith("liveness:"):
+                raise
+
+
+@pytest.mark.parametrize(
+    ("mode", "plant", "check"),
+    [
+        ("pair", bugs.promote_before_the_fence_is_confirmed, "two copies"),
+        ("pair", bugs.release_output_when_the_secondary_times_out, "output commit"),
+        ("pair", bugs.release_output_before_the_ack, "output commit"),
+        ("pair", bugs.omit_the_term_of_a_failover, "term"),
+        ("pair", bugs.omit_the_term_of_a_session, "term"),
+        ("pair", bugs.take_the_guest_back_without_a_reply, "two copies|lost write"),
+        ("pair", bugs.boot_without_querying_the_peer, STALE),
+        ("cluster", bugs.release_output_before_the_ack, "output commit"),
+        ("cluster", bugs.boot_without_querying_the_peer, STALE),
+        ("cluster", bugs.forget_claim_at_restart, STALE),
+        ("cluster", bugs.boot_after_a_read, STALE),
+        ("cluster", bugs.claim_without_standby_and_term, STALE),
+        ("cluster", bugs.swap_before_the_disk_sync, STALE),
+        ("cluster", bugs.take_back_after_a_timeout, STALE),
+    ],
+)
+def test_planted_bug_is_found_by_random_schedules(
+    monkeypatch: pytest.MonkeyPatch, mode: str, plant: Callable[[pytest.MonkeyPatch], None], check: str
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(ViolationError, match=f"^({check}):"):
+        search(mode)
+
+
+def test_violation_has_its_trace_and_the_seed_that_repeats_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    bugs.omit_the_term_of_a_failover(monkeypatch)
+    with pytest.raises(ViolationError) as found:
+        search("pair")
+    *trace, command = found.value.__notes__[0].splitlines()
+    assert any(line.endswith("a: protected by b") for line in trace)
+    mode, seed = command.partition("python -m tests.support.simulation replay ")[2].split()
+    with pytest.raises(ViolationError) as repeated:
+        explore(mode, int(seed))
+    assert repeated.value.__notes__ == found.value.__notes__

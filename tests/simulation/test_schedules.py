@@ -1,0 +1,36 @@
+"""Random fault schedules with fixed seeds. tests/campaign/test_models.py runs many more."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from checkpointd.ha.cluster_record import Cause
+from tests.support import ROOT
+from tests.support.simulation.schedules import MODES, explore
+
+# What the schedules must reach, so that their success means something.
+EXPECTED = {
+    "pair": (
+        *(f"fence {outcome}" for outcome in ("confirmed", "failed", "cancelled", "timed out")),
+        *(f"guest {event}" for event in ("boots", "resumes from the replica", "unpaused", "destroyed")),
+        *("(peer-fenced)", "(peer-exited)", "(engine-lost)", "start refused", "a write of the record fails"),
+    ),
+    "cluster": tuple(f"({cause})" for cause in Cause if cause not in (Cause.PROTECT, Cause.FORCED)),
+}
+
+
+@pytest.mark.parametrize(("mode", "schedules"), [("pair", 80), ("cluster", 60)])
+def test_random_faults_violate_nothing_and_end_protected(mode: str, schedules: int) -> None:
+    traces = "".join(explore(mode, seed).format_trace() for seed in range(schedules))
+    assert [event for event in EXPECTED[mode] if event not in traces] == []
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_replay_with_another_hash_seed_prints_the_same_trace(mode: str) -> None:
+    command = [sys.executable, "-m", "tests.support.simulation", "replay", mode, "0", "1", "2"]
+    printed = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "random"}, text=True)
+    assert printed == "".join(explore(mode, seed).format_trace() + "\n" for seed in range(3))

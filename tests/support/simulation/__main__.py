@@ -1,0 +1,33 @@
+"""Replays a random schedule, or regenerates the expected histories of the scenarios."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+
+from tests.support.simulation.scenarios import SCENARIOS, play
+from tests.support.simulation.schedules import MODES, explore
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.simulation", description=__doc__)
+    commands = parser.add_subparsers(dest="command", required=True)
+    replay = commands.add_parser("replay", help="print the trace of each schedule")
+    replay.add_argument("mode", choices=MODES)
+    replay.add_argument("seeds", type=int, nargs="+")
+    commands.add_parser("regenerate", help="rewrite the scenario files; review the result with `git diff`")
+    arguments = parser.parse_args()
+    os.environ["CHECKPOINTD_STRICT"] = "1"  # as in every test
+    logging.disable()  # the product's log has no simulated time
+    if arguments.command == "replay":
+        for seed in arguments.seeds:
+            sys.stdout.write(explore(arguments.mode, seed).format_trace() + "\n")
+    else:
+        for path in SCENARIOS:
+            path.write_text(play(path), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,123 @@
+"""The driver of the real Reconciler, in place of cluster/agent/driver.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine.reconciler import Reconciler
+from checkpointd.cluster.reports import HostReport
+from checkpointd.cluster.schema import ClusterState
+from checkpointd.util.errors import OwnershipError, StateError
+from checkpointd.util.problem import Problem
+from tests.support.simulation.event_loop import LATENCY, SECOND, Process
+
+if TYPE_CHECKING:
+    from tests.support.simulation.cluster import ClusterHost
+
+POLL = 2.0  # s; also the timeout of a request
+TIMEOUT = Problem("timeout", "The request has timed out.")
+
+
+class Agent(Process):
+    def __init__(self, host: ClusterHost) -> None:
+        super().__init__(host.world, "agent", host.frozen)
+        self.host, self.world, self.reconciler = host, host.world, Reconciler()
+        self.state, self.quorum, self.busy = host.cached_state, False, False
+        self.peers: dict[str, HostReport] = {}
+        self._read_ns = self._poll_ns = 0  # when `state` was read; when the next poll is due
+
+    def tick(self) -> None:
+        deadline = self.reconciler.deadline()
+        if self.world.now >= self._poll_ns:
+            self.poll()
+        elif deadline is not None and self.world.now >= deadline:
+            self.step()
+
+    def poll(self) -> None:
+        world, host = self.world, self.host
+        self._poll_ns = world.now + round(POLL * SECOND)
+        host.start_secondary()
+        self.quorum = world.etcd.quorum and world.network.connects("etcd", host.name, "etcd")
+        if self.quorum:
+            self._receive(world.etcd.read(), world.now)
+        self.peers = {peer.id: peer.observe() for peer in self._reachable_peers()}
+        self.step()
+
+    def _reachable_peers(self) -> list[ClusterHost]:
+        others = (each for each in self.world.hosts if each is not self.host and each.agent)
+        return [
+            p
+            for p in others
+            if "agent" not in p.frozen and self.world.network.connects("agents", self.host.name, p.name)
+        ]
+
+    def _receive(self, state: ClusterState, read_ns: int) -> None:
+        if read_ns >= self._read_ns:
+            self.state, self._read_ns = state, read_ns
+            if self.world.rng.random() < 0.5:
+                self.host.cached_state = state
+
+    def step(self) -> None:
+        if self.busy:
+            return
+        host = self.host
+        view = a.View(host=host.id, cluster=self.state, quorum=self.quorum, local=host.observe(), peers=self.peers)
+        for action in self.reconciler.step(view, self.world.now):
+            self.busy = True
+            self.after(self.world.rng.uniform(1, 30) * LATENCY, partial(self._execute, action))
+
+    def _execute(self, action: a.Action) -> None:
+        self.world.log(f"{self.host}: agent executes {type(action).__name__}")
+        if isinstance(action, a.Swap | a.UpdateSpec | a.Freeze):
+            self._write(action)
+            return
+        if isinstance(action, a.PrepareStandby):
+            ready = any(peer.id == action.host.id for peer in self._reachable_peers())
+            self.after(LATENCY if ready else POLL, lambda: self._completed(action, None if ready else TIMEOUT))
+            return
+        try:
+            problem = self.host.execute(action)
+        except (OwnershipError, StateError) as error:
+            problem = Problem("ownership", str(error))
+        self._await_switchover(action, lambda: self._completed(action, problem))
+
+    def _await_switchover(self, action: a.Action, then: Callable[[], object]) -> None:
+        engine = self.host.engine
+        if isinstance(action, a.StartSwitchover) and engine and engine.machine.switching and not engine.domain.held:
+            self.after(50 * LATENCY, lambda: self._await_switchover(action, then))
+        else:
+            self.after(LATENCY, then)
+
+    def _write(self, action: a.Swap | a.UpdateSpec | a.Freeze) -> None:
+        world, name, finished = self.world, self.host.name, False
+
+        def finish(state: ClusterState | None, read_ns: int) -> None:
+            nonlocal finished
+            if not finished:
+                finished, self.quorum = True, state is not None
+                if state:
+                    self._receive(state, read_ns)
+                self._completed(action, None if state else TIMEOUT)
+
+        def applied() -> None:
+            state, now = world.etcd.read(), world.now
+            if ("etcd", "etcd", name) not in world.network.cut:
+                self.after(LATENCY, lambda: finish(state, now))
+
+        if ("etcd", name, "etcd") not in world.network.cut:
+            world.etcd.write(action, applied)
+        self.after(POLL, lambda: finish(None, 0))
+
+    def _completed(self, action: a.Action, problem: Problem | None) -> None:
+        if problem:
+            self.world.log(f"{self.host}: {type(action).__name__} has failed: {problem.message}")
+        self.busy = False
+        self.reconciler.completed(action, problem, self.world.now)
+        if isinstance(action, a.Adopt | a.Promote | a.DestroyGuest):
+            for peer in self._reachable_peers():
+                assert peer.agent is not None
+                peer.agent.after(LATENCY, peer.agent.poll)
+        self.step()

@@ -1,0 +1,131 @@
+"""Bugs that the simulation must find. Each function plants one."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from checkpointd.cluster.machine import actions, reconciler
+from checkpointd.cluster.reports import DomainState
+from checkpointd.ha import arbiter
+from checkpointd.ha.fencing.base import FenceResult
+from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.primary.machine import PrimaryMachine
+from checkpointd.primary.machine import events as e
+from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.cluster import ClusterMachine, admits
+from tests.support.simulation import cluster
+from tests.support.simulation.cluster import ClusterHost
+from tests.support.simulation.etcd import Etcd
+from tests.support.simulation.host import UNREACHABLE
+from tests.support.simulation.secondary import Secondary
+
+Step = reconciler._GuestStep
+
+
+def promote_before_the_fence_is_confirmed(patch: pytest.MonkeyPatch) -> None:
+    """An attempt that fails or times out counts as a success."""
+    original, success = SecondaryMachine._on_fence_done, FenceResult(True, "assumed")
+    patch.setattr(SecondaryMachine, "_on_fence_done", lambda self, done: original(self, replace(done, result=success)))
+
+
+def release_output_when_the_secondary_times_out(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._on_peer_exit_checked
+    patch.setattr(
+        PrimaryMachine, "_on_peer_exit_checked", lambda self, event: original(self, replace(event, exited=True))
+    )
+
+
+def release_output_before_the_ack(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._dispatch
+
+    def dispatch(self: PrimaryMachine, event: e.PrimaryEvent) -> None:
+        if isinstance(event, e.Sent) and (head := self._in_flight.head) and head.closed:
+            self._emit(e.ReleaseOutput(head.closed))
+        original(self, event)
+
+    patch.setattr(PrimaryMachine, "_dispatch", dispatch)
+
+
+def omit_the_term_of_a_failover(patch: pytest.MonkeyPatch) -> None:
+    """The record gets the new owner, but keeps the old term."""
+    original = Fencer.store_term
+
+    def store_term(self: Fencer, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
+        result = original(self, replace(step, term=step.term - 1) if step.owner is Side.LOCAL else step)
+        return replace(result, term=step.term) if isinstance(result, ev.TermStored) else result
+
+    patch.setattr(Fencer, "store_term", store_term)
+
+
+def omit_the_term_of_a_session(patch: pytest.MonkeyPatch) -> None:
+    """The secondary adopts a primary's later term only in memory."""
+    original = Fencer.store_term
+
+    def store_term(self: Fencer, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
+        skipped = step.owner is Side.PEER and step.term > 1
+        return ev.TermStored(step.term, step.owner) if skipped else original(self, step)
+
+    patch.setattr(Fencer, "store_term", store_term)
+
+
+def take_the_guest_back_without_a_reply(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine.handle
+
+    def handle(self: PrimaryMachine, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
+        timed_out = isinstance(event, e.Tick) and now - event.last_contact_ns > self.policy.peer_timeout_ns
+        return original(self, e.HandoverDeclined(None) if self._handover and timed_out else event, now)
+
+    patch.setattr(PrimaryMachine, "handle", handle)
+
+
+def boot_without_querying_the_peer(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(arbiter, "must_query_peer", lambda *_: False)
+
+
+# -------------------------------------------------------------------- only in a cluster
+
+
+def forget_claim_at_restart(patch: pytest.MonkeyPatch) -> None:
+    def machine(policy: FailoverPolicy, record: Ownership) -> ClusterMachine:
+        return ClusterMachine(policy, without_claim(record))
+
+    def without_claim(record: Ownership) -> Ownership:
+        return replace(record, cluster=record.cluster and replace(record.cluster, intent=0))
+
+    patch.setattr(cluster, "ClusterMachine", machine)
+    patch.setattr(cluster, "admits", lambda record, key, term: admits(without_claim(record), key, term))
+
+
+def boot_after_a_read(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Step, "_boot", lambda self: actions.BootGuest(self.uuid, self.spec))
+    patch.setattr(ClusterHost, "check_boot", lambda self: None if self.agent.quorum else UNREACHABLE)
+
+
+def claim_without_standby_and_term(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Etcd, "matches", lambda self, old: old.owner == self.record.owner)
+
+
+def swap_before_the_disk_sync(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Secondary, "sync_disks", lambda _: None)
+
+
+def take_back_after_a_timeout(patch: pytest.MonkeyPatch) -> None:
+    original = Step._as_former_owner
+
+    def as_former_owner(self: Any) -> actions.Action | None:
+        if self.local.domain is DomainState.RUNNING and not self.local.engine:
+            return actions.UnblockOutput(self.uuid)
+        if self.local.held and self._has_lasted("waiting", reconciler.PEER_GRACE):
+            return actions.ResumeGuest(self.uuid)
+        return original(self)
+
+    patch.setattr(Step, "_as_former_owner", as_former_owner)
+
+
+def ignore_a_restore(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(reconciler, "_is_ahead", lambda *_: False)

@@ -1,0 +1,339 @@
+"""Three hosts with agents. A compare-and-swap in etcd decides the owner, and the agents restore protection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import TypeAlias
+
+from checkpointd.cluster import schema
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+)
+from checkpointd.cluster.schema import ClusterState, Desired, Drain, GuestSpec
+from checkpointd.ha import arbiter, permits
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress
+from checkpointd.primary.machine import PrimaryState
+from checkpointd.primary.machine import events as e
+from checkpointd.secondary.guest import claims
+from checkpointd.secondary.machine import ClusterMachine
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.cluster import admits
+from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.errors import OwnershipError, StateError
+from checkpointd.util.problem import Problem
+from checkpointd.wire import messages as m
+from checkpointd.wire.server import Peer
+from tests.support.simulation import primary, secondary
+from tests.support.simulation.agent import TIMEOUT, Agent
+from tests.support.simulation.etcd import Etcd
+from tests.support.simulation.event_loop import LATENCY, Process, require
+from tests.support.simulation.host import UUID, Domain, Host
+from tests.support.simulation.oracles import Data
+from tests.support.simulation.world import STABLE, World
+
+PRIMARY_POLICY = replace(primary.POLICY, managed=True)
+LATE_WRITES = 17.0  # s until a shutdown is recorded in etcd, after the longest delay that a schedule injects
+ENGINE_STATES = {PrimaryState.PROTECTED: EngineState.PROTECTED, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
+REPLICA_STATES = {state.value: state for state in ReplicaState}
+
+SecondaryCommand: TypeAlias = a.Claim | a.Promote | a.CancelPromotion | a.DropReplica
+
+
+class Cluster(World):
+    CHANNELS = (*World.CHANNELS, "agents", "etcd")
+    PROCESSES = (*World.PROCESSES, "agent")
+    hosts: list[ClusterHost]
+
+    def __init__(self, seed: int = 0) -> None:
+        super().__init__(seed)
+        self.hosts = [ClusterHost(self, name) for name in "abc"]
+        first, second, _ = self.hosts
+        spec = GuestSpec(info=first.describe_new_domain(), preferred_standby=second.id)
+        record = ClusterRecord(1, first.id, None, Cause.PROTECT)
+        self.etcd = Etcd(self, [host.member for host in self.hosts], spec, record)
+        self.guest_was_shut_down = False
+        self.start()
+
+    def host(self, name: str) -> ClusterHost:
+        return self.hosts["abc".index(name)]
+
+    def is_contained(self, domain: Domain) -> bool:
+        return domain.buffering  # there is no fence: the old guest runs with its output blocked
+
+    def is_protected(self) -> bool:
+        record, spec = self.etcd.record, self.etcd.spec
+        if record.standby is None or spec.move_to or spec.desired is not Desired.RUNNING:
+            return False
+        for host in self.hosts:
+            owner, standby = host.id == record.owner, host.id == record.standby
+            expected = (owner, EngineState.PROTECTED if owner else None, ReplicaState.STANDBY if standby else None)
+            if (host.domain is not None, host.engine_state, host.replica_state) != expected:
+                return False
+        return True
+
+    def execute(self, words: list[str]) -> None:
+        etcd, host = self.etcd, self.host
+        match words:
+            case ["kill", name, "agent"]:
+                host(name).kill_agent()
+            case ["start-agent", name]:
+                host(name).start_agent()
+            case ["quorum", "lost" | "regained" as change]:
+                etcd.quorum = change == "regained"
+            case ["etcd-takes", seconds]:
+                etcd.delay = float(seconds)
+            case ["switchover-to", name]:
+                etcd.edit_spec(move_to=host(name).id)
+            case ["drain", name]:
+                etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.OPERATOR)
+            case ["undrain", name]:
+                etcd.hosts[host(name).id] = host(name).member
+            case ["start-guest"]:
+                etcd.edit_spec(desired=Desired.RUNNING)
+            case _:
+                super().execute(words)
+
+    def repair(self) -> None:
+        super().repair()
+        self.etcd.quorum, self.etcd.delay = True, 0.0
+        self.etcd.hosts = {host.id: host.member for host in self.hosts}
+
+    def recover(self) -> None:
+        self.repair()
+        if self.guest_was_shut_down:  # otherwise the guest must not be stopped
+            self.guest_was_shut_down = False
+            self.run(LATE_WRITES)
+            self.apply("start-guest")
+        self.settle()
+
+    def settle(self, stable: float = STABLE) -> Host:
+        owner = super().settle(stable)
+        require(self.etcd.frozen is None, "liveness: the cluster is frozen")
+        return owner
+
+
+class ClusterHost(Host):
+    """Adds the permit, and what cluster/local/local_host.py does for the agent."""
+
+    world: Cluster
+    secondary: ClusterSecondary | None
+
+    def __init__(self, world: Cluster, name: str) -> None:
+        super().__init__(world, name)
+        self.member = schema.Host(name=name, key=name, address=name, agent_port=1, control_port=2, bulk_port=3)
+        self.id = self.member.id
+        self.cached_state = ClusterState()  # the agent's copy on disk
+        self.agent: Agent | None = None
+        self._permit = False
+        self._end: EndReason | None = None  # of the last domain
+
+    @property
+    def engine_state(self) -> EngineState | None:
+        report = self._engine_report()
+        return report.state if report else None
+
+    @property
+    def replica_state(self) -> ReplicaState | None:
+        report = self.secondary.report() if self.secondary else None
+        return report.state if report else None
+
+    @property
+    def problem(self) -> str | None:
+        problem = self.agent.reconciler.problem(UUID) if self.agent else None
+        return problem.code if problem else None
+
+    def promotable_replica(self) -> Data | None:
+        term, stored = self.world.etcd.record.term, self.store.durable.cluster
+        if stored and stored.has_claim and stored.record.term == term:
+            return self.disk  # the swap may still be applied, even if the secondary has died
+        hello = self.secondary.connections.hello if self.secondary else None
+        return self.secondary.acked if self.secondary and hello and hello.term == term else None
+
+    def update(self, change: Callable[[Ownership], Ownership]) -> Ownership:
+        """Also change the permit, as ha/permits.py does."""
+        term = self.record.cluster_term
+        try:
+            return super().update(change)
+        finally:
+            self._permit = permits._may_have_permit(self.record) and (self._permit or self.record.cluster_term != term)
+
+    def check_boot(self) -> Problem | None:
+        return arbiter.no_permit(self.record) if self.record.cluster and not self._permit else super().check_boot()
+
+    def run_domain(self, info: DomainInfo, memory: Data | None, how: str) -> None:
+        super().run_domain(info, memory, how)
+        self._end = None
+
+    def end_guest(self, reason: EndReason) -> bool:
+        if ended := super().end_guest(reason):
+            self._end = reason
+            self.world.guest_was_shut_down |= reason is EndReason.POWEROFF
+        return ended
+
+    # ------------------------------------------------------------ power and processes
+
+    def processes(self) -> Sequence[Process | None]:
+        return *super().processes(), self.agent
+
+    def power_on(self) -> None:
+        super().power_on()
+        self.start_agent()
+
+    def power_off(self) -> None:
+        super().power_off()
+        self.agent, self._permit, self._end = None, False, None
+
+    def start_agent(self) -> None:
+        if self.powered and self.agent is None:
+            self.agent = Agent(self)
+
+    def kill_agent(self) -> None:
+        self.frozen.discard("agent")
+        if self.agent:
+            self.agent.alive, self.agent = False, None
+
+    def start_secondary(self) -> None:
+        self.secondary = self.secondary or ClusterSecondary(self)
+
+    def on_state_change(self) -> None:
+        if self.agent:
+            self.agent.after(LATENCY, self.agent.step)
+
+    # ------------------------------------------------------------ for the agent
+
+    def observe(self) -> HostReport:
+        record, domain = self.record, self.domain
+        state = DomainState.UNKNOWN if self.rebooting else DomainState.ABSENT
+        if domain:
+            state = DomainState.PAUSED if domain.held else DomainState.RUNNING
+        guest = GuestReport(
+            stored=record.cluster,
+            restored=record.owner is None,
+            permitted=self._permit,
+            never_ran=record.never_ran,
+            has_volumes=bool(record.volumes),
+            domain=state,
+            held=domain is not None and domain.held,
+            end=self._end,
+            output_blocked=domain is not None and domain.buffering,
+            engine=self._engine_report(),
+            replica=self.secondary.report() if self.secondary else None,
+        )
+        ready = self.secondary is not None and not self.secondary.is_frozen
+        return HostReport(secondary_ready=ready, guests={UUID: guest} if record.cluster or domain else {})
+
+    def _engine_report(self) -> EngineReport | None:
+        if (engine := self.engine) is None:
+            return None
+        if engine.is_frozen:
+            return EngineReport(state=EngineState.UNRESPONSIVE)
+        other = EngineState.PEER_LOST if engine.machine.peer_lost else EngineState.SYNCING
+        return EngineReport(state=ENGINE_STATES.get(engine.machine.state, other), term=engine.term)
+
+    def execute(self, action: a.Action) -> Problem | None:
+        """Execute a local action. Raises OwnershipError and StateError."""
+        domain, engine = self.domain, self.engine
+        match action:
+            case a.StoreIntent(_, term):
+                self.update(lambda old: old.with_intent(term))
+            case a.Adopt(_, record, peer):
+                self._forget_end(record)
+                self.update(lambda old: old.adopted(self.id, record, PeerAddress(peer.name, 1) if peer else None))
+            case a.Unmanage():
+                self.update(Ownership.unmanaged)
+            case a.StartEngine() if domain and not engine:
+                assert self.record.peer is not None, "the record names a standby"
+                self.engine = primary.Engine(self, PRIMARY_POLICY, self.record.peer)
+            case a.StopEngine() if engine:
+                self.frozen.discard("engine")
+                engine.detach()
+            case a.StartSwitchover() if engine:
+                engine.call(lambda: engine.handle(e.SwitchoverRequested()))
+            case a.UnblockOutput() if domain:
+                self.unblock(domain)
+            case a.PauseGuest() if domain:
+                self.pause(domain)
+            case a.ResumeGuest() if domain:
+                self.unpause(domain)
+            case a.DestroyGuest():
+                self.destroy_domain()
+                self._end = None
+            case a.BootGuest():
+                return None if not self.start_fails and self.create_domain() else Problem("boot", "It has failed.")
+            case a.Claim() | a.Promote() | a.CancelPromotion() | a.DropReplica():
+                if isinstance(action, a.Promote):
+                    self._forget_end(action.record)
+                return self.secondary.command(action) if self.secondary else TIMEOUT
+        return None
+
+    def _forget_end(self, record: ClusterRecord) -> None:
+        if record.owner != self.id or record.cause is not Cause.STANDBY:
+            self._end = None
+
+
+class ClusterSecondary(secondary.Secondary):
+    """Adds the claim, and the agent's commands."""
+
+    host: ClusterHost
+
+    def __init__(self, host: ClusterHost) -> None:
+        # The product creates the machine with the first record. One that has no role in term 0 is equally idle.
+        stored = host.record.cluster or StoredRecord(host.id, ClusterRecord(0, "", None, Cause.PROTECT))
+        super().__init__(host, ClusterMachine(secondary.POLICY, replace(host.record, cluster=stored)))
+
+    def report(self) -> ReplicaReport | None:
+        if self.is_frozen:
+            return ReplicaReport(state=ReplicaState.UNRESPONSIVE)
+        state = REPLICA_STATES.get(self.machine.state)
+        return ReplicaReport(state=state, term=self.machine.term, handover=self.machine.handover) if state else None
+
+    def command(self, action: SecondaryCommand) -> Problem | None:
+        """Raises OwnershipError and StateError. A frozen process executes the command after it has timed out."""
+        host = self.host
+        if self.is_frozen:
+            self.call(lambda: self._command_late(action))
+            return TIMEOUT
+        if isinstance(action, a.Promote):
+            host.update(lambda old: old.adopted(host.id, action.record, None))
+        elif isinstance(action, a.CancelPromotion):
+            host.update(Ownership.promotion_cancelled)
+        self.handle(ev.RecordLoaded(host.record))
+        if isinstance(action, a.Claim):
+            self.handle(ev.ClaimRequested(action.term))
+        return None
+
+    def _command_late(self, action: SecondaryCommand) -> None:
+        with suppress(OwnershipError, StateError):
+            self.command(action)
+
+    def objection(self, key: str, source: Lineage, term: int) -> Problem | None:
+        self.handle(ev.RecordLoaded(self.host.record))
+        refusal = super().objection(key, source, term)
+        if refusal is None and admits(self.host.record, key, term):
+            self.handle(ev.BootPermitted(term))
+        return refusal
+
+    def on_hello(self, peer: Peer, hello: m.Hello) -> None:
+        self.handle(ev.RecordLoaded(self.host.record))
+        if admits(self.host.record, peer.key.decode(), hello.term) and not self.machine.muted:
+            super().on_hello(peer, hello)
+
+    def execute(self, step: ev.Instruction) -> None:
+        if isinstance(step, ev.StoreClaim):
+            self.after_sync(lambda: self._store_claim(step))
+        else:
+            super().execute(step)
+
+    def _store_claim(self, step: ev.StoreClaim) -> ev.SecondaryEvent:
+        problem = claims.store_claim(self.host.store, UUID, step, lambda: None)
+        return ev.ClaimFailed(step.term, str(problem), self.loop.now) if problem else ev.ClaimStored(step.term)

@@ -1,0 +1,251 @@
+"""One host: its power, stable storage, domain, start gate and daemons."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+from checkpointd.block.tracking.evidence import INTACT
+from checkpointd.ha import arbiter, start_gate
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.ha.containment import VolumeProbe
+from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, identity_of
+from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
+from tests.support.simulation.event_loop import TICK, Process, require
+from tests.support.simulation.oracles import Data
+
+if TYPE_CHECKING:
+    from tests.support.simulation.primary import Engine, Supervisor
+    from tests.support.simulation.secondary import Secondary
+    from tests.support.simulation.world import World
+
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+NAME = "web"
+UNREACHABLE = Problem(RefusalCode.PEER_UNREACHABLE, "The peer is unreachable.")
+
+
+@dataclass(eq=False)
+class Domain:
+    info: DomainInfo
+    memory: Data
+    suspended: bool = False  # for the last epoch of a switchover
+    held: bool = False  # paused, which outlasts the engine
+    buffering: bool = False
+    buffer: list[tuple[int, Data]] = field(default_factory=list)  # replies, with the number of their output epoch
+    output_epoch: int = 1
+    end: EndReason | None = None
+
+    @property
+    def runs(self) -> bool:
+        return not (self.suspended or self.held)
+
+
+class Store(OwnershipStore):
+    """The guest's ownership record, in memory."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self.record = self.durable = Ownership(UUID)  # what a process reads, and what survives a power failure
+        # "works". "full": a write fails, and changes nothing. "unsynced": it fails at the fsync after the rename.
+        self.condition = "works"
+
+    def load(self, uuid: str) -> Ownership:
+        return self.record
+
+    def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
+        host, old, new = self._host, self.durable, change(self.record)
+        require(new.term >= self.record.term, f"term: {host} goes back from term {self.record.term} to {new.term}")
+        if self.condition == "unsynced":
+            self.record = new
+        if self.condition == "unsynced" or (self.condition == "full" and (always or new != self.record)):
+            host.world.log(f"{host}: a write of the record fails")
+            raise StateError("The record cannot be written.")
+        self.record = self.durable = new
+        if new.owner is Side.LOCAL and new.generations[-1:] != old.generations[-1:] and new.term != old.term:
+            host.world.publish(f"{host}: owner in term {new.term}")
+        return new
+
+
+class Host(ABC):
+    def __init__(self, world: World, name: str) -> None:
+        self.world, self.name = world, name
+        # On stable storage.
+        self.store = Store(self)
+        self.disk: Data | None = None  # None: blank, or partly overwritten
+        # Lost with the power.
+        self.powered = self.rebooting = False
+        self.boot_id = ""
+        self.domain: Domain | None = None
+        self.engine: Engine | None = None
+        self.supervisor: Supervisor | None = None  # only while it acts for an engine that has ended
+        self.secondary: Secondary | None = None
+        # Faults.
+        self.frozen: set[str] = set()  # names of processes, and "guest", which includes the toolstack
+        self.start_fails = False
+
+    def __repr__(self) -> str:
+        return self.name
+
+    @property
+    def record(self) -> Ownership:
+        return self.store.record
+
+    def update(self, change: Callable[[Ownership], Ownership]) -> Ownership:
+        """Store a change of the ownership record. Raises StateError, and what `change` raises."""
+        return self.store.update(UUID, change)
+
+    @property
+    def probe(self) -> VolumeProbe:
+        return VolumeProbe("xvda", "/dev/vg/web", self.name, blank=not self.record.volumes, evidence=INTACT)
+
+    @abstractmethod
+    def promotable_replica(self) -> Data | None:
+        """Return the acknowledged epoch from which this host could still take the guest over, if any."""
+
+    # ------------------------------------------------------------ power and processes
+
+    def processes(self) -> Sequence[Process | None]:
+        return self.engine, self.supervisor, self.secondary
+
+    def power_on(self) -> None:
+        if not self.powered:
+            self.powered, self.boot_id = True, f"{self}{next(self.world.numbers)}"
+            self.frozen.clear()
+
+    def power_off(self) -> None:
+        for process in filter(None, self.processes()):
+            process.alive = False
+        self.engine = self.supervisor = self.secondary = self.domain = None
+        self.powered = self.rebooting = False
+        self.store.record = self.store.durable
+
+    def kill_engine(self) -> None:
+        self.frozen.discard("engine")
+        if self.engine:
+            self.engine.crash()
+
+    def kill_secondary(self) -> None:
+        self.frozen.discard("secondary")
+        if self.secondary:
+            self.secondary.alive, self.secondary = False, None
+
+    def on_state_change(self) -> None:  # noqa: B027 - optional
+        """React to a new state of a daemon or of the guest."""
+
+    def tick(self) -> None:
+        self.world.after(TICK, self.tick)
+        if self.powered and "guest" not in self.frozen:
+            if self.rebooting and not self.engine:
+                refusal = self.boot()
+                self.rebooting = refusal is not None and refusal.code in start_gate._TRANSIENT
+            self._serve()
+        for process in self.processes():
+            if process and not process.is_frozen:
+                process.call(process.tick)
+
+    # ------------------------------------------------------------ the start gate, as in ha/start_gate.py
+
+    def create_domain(self) -> bool:
+        """Run `xl create`, and return whether the guest has started."""
+        if not self.powered or self.domain or self.rebooting or "guest" in self.frozen:
+            return False
+        if refusal := self.boot():
+            self.world.publish(f"{self}: start refused ({refusal.code})")
+        return refusal is None
+
+    def boot(self) -> Problem | None:
+        """Boot the guest from this host's disk, or return why not."""
+        if refusal := self.check_boot():
+            return refusal
+        info, failover = self.describe_new_domain(), self.record.failover
+        failover = failover and replace(failover, phase=FailoverPhase.FINISHED, booted=True)
+        try:
+            self.update(lambda old: replace(self.started(old, info), secondary=None, failover=failover))
+        except StateError as error:
+            return Problem("state", str(error))
+        self.run_domain(info, self.disk, "boots")
+        return None
+
+    def check_boot(self) -> Problem | None:
+        record, start = self.record, StartAttempt("", [self.probe])
+        refusal = arbiter.may_start(record, start, None)
+        if refusal is None and arbiter.must_query_peer(record, start):
+            refusal = arbiter.may_start(record, start, self._query_peer())
+        if refusal is None and self.secondary and self.secondary.has_volume_open:
+            return Problem("volume-in-use", "The secondary has the volume open.")
+        return refusal
+
+    def _query_peer(self) -> Problem | None:
+        assert self.record.peer is not None
+        secondary = self.connect(self.record.peer.host)
+        if secondary is None:
+            return UNREACHABLE
+        secondary.drain()
+        return secondary.objection(self.name, Lineage(self.record.generations), self.record.cluster_term)
+
+    def connect(self, name: str) -> Secondary | None:
+        """Return that host's secondary if it accepts a connection from here."""
+        secondary = self.world.host(name).secondary
+        accepts = secondary and not secondary.is_frozen and self.world.network.connects("replication", self.name, name)
+        return secondary if accepts else None
+
+    def started(self, record: Ownership, info: DomainInfo) -> Ownership:
+        return start_gate._started(record, NAME, StartAttempt(identity_of(info), [self.probe]), trusted=True)
+
+    # ------------------------------------------------------------ the domain
+
+    def describe_new_domain(self) -> DomainInfo:
+        machine = HostIdentity(self.boot_id, 0, 0)
+        return DomainInfo(UUID, next(self.world.numbers), NAME, 6, 6, "xen", machine, disks={"xvda": 1 << 20})
+
+    def run_domain(self, info: DomainInfo, memory: Data | None, how: str) -> None:
+        self.world.publish(f"{self}: guest {how}")
+        require(self.domain is None, f"two copies: {self} has two domains")
+        self.world.oracles.on_run(self, memory)
+        self.domain = Domain(info, memory or ())
+
+    def pause(self, domain: Domain) -> None:
+        if not (domain.held or domain.end):
+            domain.held, domain.suspended = True, False
+            self.world.publish(f"{self}: guest paused")
+
+    def unpause(self, domain: Domain) -> None:
+        if domain.held and not domain.end:
+            domain.held = False
+            self.world.publish(f"{self}: guest unpaused")
+            self.world.oracles.on_run(self, domain.memory)
+
+    def destroy_domain(self) -> None:
+        if self.domain:
+            self.domain.end, self.domain = EndReason.DESTROYED, None
+            self.world.publish(f"{self}: guest destroyed")
+
+    def end_guest(self, reason: EndReason) -> bool:
+        """Shut the guest down from inside, and return whether it was running."""
+        if not (self.domain and self.domain.runs):
+            return False
+        self.domain.end, self.domain, self.rebooting = reason, None, reason is EndReason.REBOOT
+        self.on_state_change()
+        return True
+
+    def _serve(self) -> None:
+        """Execute a client's write if the guest runs. The guest syncs its disk before it replies."""
+        domain = self.domain
+        if domain and domain.runs:
+            self.disk = domain.memory = (*domain.memory, next(self.world.numbers))
+            domain.buffer.append((domain.output_epoch, domain.memory))
+            if not domain.buffering:
+                self.release(domain, domain.output_epoch)
+
+    def release(self, domain: Domain, epoch: int) -> None:
+        while domain.buffer and domain.buffer[0][0] <= epoch:
+            self.world.oracles.on_reply(self, domain.buffer.pop(0)[1])
+
+    def unblock(self, domain: Domain) -> None:
+        domain.buffering = False
+        self.release(domain, domain.output_epoch)

@@ -1,0 +1,70 @@
+"""The safety checks (docs/design/invariants.md). They observe domains, replies and stable storage, and read no state
+machine. The text of a violation starts with the name of its check.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeAlias
+
+from tests.support.simulation.event_loop import SECOND, require
+
+if TYPE_CHECKING:
+    from tests.support.simulation.host import Host
+    from tests.support.simulation.world import World
+
+OUTAGE_NS = 2 * SECOND  # without a reply; a switchover or a reconnect takes less
+
+Data: TypeAlias = tuple[int, ...]  # the guest's state: the numbers of all writes that it has executed
+
+
+def contains(data: Data, earlier: Data) -> bool:
+    return data[: len(earlier)] == earlier
+
+
+class Oracles:
+    """A client that reaches every host, and remembers each reply."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.replied: set[Host] = set()  # the hosts from which a new reply has arrived
+        self.overridden = False  # an operator has promoted a stale replica, so the other copy needs `discard`
+        self._acknowledged: Data = ()
+        self._server: Host | None = None  # sent the last new reply
+        self._term = 0  # on that host's stable storage at the time
+        self._replied_ns: int | None = None  # None: an outage has been published
+
+    def tick(self) -> None:
+        if self._replied_ns is not None and self._world.now - self._replied_ns > OUTAGE_NS:
+            self._replied_ns = None
+            self._world.publish("client: no replies")
+
+    def on_run(self, host: Host, memory: Data | None) -> None:
+        """Check a domain that starts or is unpaused. `memory` None: its copy is blank or partly overwritten."""
+        for other in self._world.hosts:
+            if other is not host and other.domain and not other.domain.held:
+                require(self._world.is_contained(other.domain), f"two copies: the guest runs on {host} and on {other}")
+        current = memory is not None and contains(memory, self._acknowledged)
+        require(current, f"lost write: {host} runs the guest without an acknowledged write")
+
+    def on_reply(self, host: Host, data: Data) -> None:
+        """Check a reply that reflects `data`. It may be a late one, but may not contradict another."""
+        if contains(self._acknowledged, data):
+            return
+        require(contains(data, self._acknowledged), f"lost write: {host} has replied without an acknowledged write")
+        for other in self._world.hosts:
+            if other is not host and (replica := other.promotable_replica()) is not None:
+                require(contains(replica, data), f"output commit: a failover to {other} would revoke a reply")
+        term, moved = host.store.durable.term, self._server not in (None, host)
+        if moved:
+            require(term > self._term, f"term: {host} replies in term {term}, after {self._server} in {self._term}")
+        if moved or self._replied_ns is None:
+            self._world.publish(f"client: replies from {host}")
+        self._acknowledged, self._server, self._term, self._replied_ns = data, host, term, self._world.now
+        self.replied.add(host)
+
+    def on_term_used(self, host: Host, term: int) -> None:
+        """Check a host that opens or accepts a session."""
+        require(host.store.durable.term >= term, f"term: {host} uses term {term} before it is stored")
+
+    def on_split_brain(self, host: Host, text: str) -> None:
+        require(self.overridden, f"split brain: {host} reports one without an override. {text}")

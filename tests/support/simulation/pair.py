@@ -1,0 +1,319 @@
+"""Two hosts without etcd. A fence or a handover decides the owner, systemd restarts the daemons, and an operator
+restores protection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+from checkpointd.ha.fencing.base import FenceResult, NoFence
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, FailoverPhase, FailoverRecord, Ownership, PeerAddress, Side
+from checkpointd.primary.fencer import RECONNECT_NS
+from checkpointd.primary.machine import PrimaryState
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
+from checkpointd.primary.machine.policy import PrimaryPolicy
+from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.guest.switchover import SwitchoverResponder
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.util.clock import Clock
+from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
+from checkpointd.wire.frames import Header, Kind
+from checkpointd.wire.server import Peer
+from tests.support.simulation import primary, secondary
+from tests.support.simulation.event_loop import SECOND, Thread
+from tests.support.simulation.fence import SWITCHING, PowerSwitch
+from tests.support.simulation.host import NAME, UUID, Domain, Host
+from tests.support.simulation.oracles import Data
+from tests.support.simulation.world import World
+
+if TYPE_CHECKING:
+    from checkpointd.secondary.guest.context import ServerLink
+
+FENCE_DELAY_NS = 6 * SECOND  # --peer-timeout plus --fence-delay; a secondary with a working switch needs 3.5 s
+RESTART_NS = SECOND  # RestartSec of the units
+FINAL_EXIT_CODES = (0, 2, 4, 9, 14, 15, 19, 20)  # success, and RestartPreventExitStatus of the primary's unit
+
+
+class Pair(World):
+    hosts: list[PairHost]
+
+    def __init__(self, seed: int = 0) -> None:
+        super().__init__(seed)
+        self.hosts = [PairHost(self, name) for name in "ab"]
+        self.on_peer_loss = "block"
+        self.start()
+
+    def host(self, name: str) -> PairHost:
+        return self.hosts["ab".index(name)]
+
+    def is_contained(self, domain: Domain) -> bool:
+        return False  # the old guest must be fenced or paused
+
+    def is_protected(self) -> bool:
+        return not any(host.switch.pending for host in self.hosts) and any(host.is_protected for host in self.hosts)
+
+    def execute(self, words: list[str]) -> None:
+        host = self.host
+        match words:
+            case ["on-peer-loss", "block" | "continue" | "fence" as policy]:
+                self.on_peer_loss = policy
+                for each in self.hosts:
+                    if each.engine:
+                        each.engine.machine.policy = self.primary_policy()
+            case ["fence-of", name, "works" | "fails" | "hangs" as condition]:
+                host(name).switch.condition, host(name).switch.delay = condition, SWITCHING
+            case ["fence-of", name, "takes", seconds]:
+                host(name).switch.condition, host(name).switch.delay = "works", float(seconds)
+            case ["start-primary", name]:
+                host(name).start_primary()
+            case ["stop-primary", name]:
+                host(name).request(e.StopRequested())
+            case ["switchover", name]:
+                host(name).request(e.SwitchoverRequested())
+            case ["force-standalone", name]:
+                host(name).force_standalone()
+            case ["force-failover", name]:
+                host(name).force_failover()
+            case _:
+                super().execute(words)
+
+    def primary_policy(self) -> PrimaryPolicy:
+        continues = self.on_peer_loss != "block"
+        return replace(primary.POLICY, continue_on_peer_loss=continues, fence_delay_ns=FENCE_DELAY_NS)
+
+    def repair(self) -> None:
+        super().repair()
+        for host in self.hosts:
+            host.switch.condition, host.switch.delay = "works", SWITCHING
+
+    def operate(self) -> None:
+        """Follow the runbook. Only a stale replica justifies an override, and only that override a `discard`."""
+        for host in self.hosts:
+            other = host.other
+            if not host.powered:
+                if not (other.secondary and other.secondary.machine.awaits_fence):  # let it confirm the power-off
+                    self._do(f"power-on {host}")
+            elif host.domain is None:
+                if host.secondary and host.secondary.needs_override and not other.domain:
+                    self._do(f"force-failover {host}")
+                elif host.record.volumes and not host.rebooting and host.check_boot() is None:
+                    self._do(f"xl-create {host}")
+            elif not host.engine and host.primary_due_ns is None:
+                if host.record.conflict:
+                    self.publish(f"operator: discard {other}")
+                    other.update(Ownership.discarded)
+                    host.update(lambda old: replace(old, conflict=None))
+                    self.oracles.overridden = False
+                self._do(f"start-primary {host}")
+
+    def _do(self, command: str) -> None:
+        self.publish(f"operator: {command}")
+        self.execute(command.split())
+
+
+class PairHost(Host):
+    world: Pair
+    secondary: PairSecondary | None
+
+    def __init__(self, world: Pair, name: str) -> None:
+        super().__init__(world, name)
+        self.switch = PowerSwitch(self)
+        self.primary_due_ns: int | None = None  # when the primary is restarted; None: only by an operator
+        self._secondary_due_ns = 0
+
+    @property
+    def other(self) -> PairHost:
+        return self.world.host("b" if self.name == "a" else "a")
+
+    @property
+    def is_protected(self) -> bool:
+        engine, standby = self.engine, self.other.secondary
+        if not (self.domain and engine and standby) or engine.machine.switching or self.other.domain:
+            return False
+        return engine.machine.state is PrimaryState.PROTECTED and standby.machine.state is SecondaryState.STANDBY
+
+    def promotable_replica(self) -> Data | None:
+        return self.secondary.acked if self.secondary else None
+
+    def power_off(self) -> None:
+        super().power_off()
+        self.primary_due_ns = None
+
+    def kill_secondary(self) -> None:
+        super().kill_secondary()
+        self._secondary_due_ns = self.world.now + RESTART_NS
+
+    def tick(self) -> None:
+        super().tick()
+        if self.powered and not (self.secondary or self.frozen) and self.world.now >= self._secondary_due_ns:
+            self.secondary = PairSecondary(self)
+        if self.primary_due_ns is not None and self.world.now >= self.primary_due_ns and not self.rebooting:
+            self.start_primary()
+
+    def start_primary(self, unprotected: Problem | None = None) -> None:
+        if "engine" in self.frozen:
+            return
+        self.primary_due_ns = None
+        if self.domain and not self.engine:
+            try:
+                self.engine = PairEngine(self, unprotected)
+            except StateError:
+                self.restart_primary()
+
+    def restart_primary(self) -> None:
+        self.primary_due_ns = self.world.now + RESTART_NS
+
+    def request(self, event: e.PrimaryEvent) -> None:
+        if engine := self.engine:
+            engine.call(lambda: engine.handle(event))
+
+    def force_standalone(self) -> None:
+        """Run `standalone --force` for a running primary, if its assertion is true."""
+        if self.engine and not self.engine.is_frozen and not self.other.powered:
+            self.request(e.PeerFenced(self.engine.term + OVERRIDE_TERM_STEP, self.engine.contact_ns))
+
+    def force_failover(self) -> None:
+        """Run `failover --force` for a replica of memory, if its assertion is true."""
+        if self.secondary and self.secondary.machine.can_force and not self.other.domain:
+            self.secondary.fencer.forced_ns = self.world.now
+
+
+class PairEngine(primary.Engine):
+    """Adds primary/fencer.py, and what run_primary() and systemd do after an engine."""
+
+    host: PairHost
+
+    def __init__(self, host: PairHost, unprotected: Problem | None) -> None:
+        super().__init__(host, host.world.primary_policy(), PeerAddress(host.other.name, 1), unprotected)
+        self._fencing = False
+
+    def can_fence(self) -> bool:
+        enabled = self.host.world.on_peer_loss == "fence" and self.peer_process is not None and not self._fencing
+        return enabled and self.lost_ns is not None and self.loop.now - self.lost_ns >= RECONNECT_NS
+
+    def execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
+        match step:
+            case e.CheckPeerExit():
+                # `continue` is for daemons on one machine. Between two machines, an exit is never visible.
+                visible, process = self.host.world.on_peer_loss == "continue", self.peer_process
+                return e.PeerExitChecked(visible and process is not None and not process.alive, "checked")
+            case e.FenceSecondary():
+                self._fencing, contact_ns = True, self.contact_ns
+                Thread(self).submit(lambda: self._fence(contact_ns))
+                return None
+        return super().execute(step)
+
+    def _fence(self, contact_ns: int) -> Iterator[float]:
+        result = FenceResult(False, "cancelled")
+        if self.contact_ns == contact_ns:
+            result = yield from self.host.other.switch.fence(self.host, lambda: self.contact_ns != contact_ns)
+        self._fencing = False
+        fenced = e.PeerFenced(self.term + OVERRIDE_TERM_STEP, self.contact_ns, result.detail)
+        self.handle(fenced if result.fenced else e.FenceFailed(result.detail))
+
+    def crash(self) -> None:
+        super().crash()
+        self.host.restart_primary()
+
+    def on_exit(self, status: ExitStatus) -> None:
+        host, action = self.host, status.next_action(stop_requested=False)
+        if status.switched_over:
+            host.destroy_domain()
+        if self.store_exit(status) and action is NextAction.NEW_TERM:
+            host.start_primary(status.unprotected)
+            return
+        if action is NextAction.EXIT:
+            self.loop.publish(f"{host}: primary exits with {status.exit_code}")
+        if action is not NextAction.EXIT or status.exit_code not in FINAL_EXIT_CODES:
+            host.restart_primary()
+
+
+class PairSecondary(secondary.Secondary):
+    """Adds the fence, terms, and the reply to a handover."""
+
+    host: PairHost
+
+    def __init__(self, host: PairHost) -> None:
+        super().__init__(host, SecondaryMachine(secondary.POLICY, host.record, host.record.failover))
+        clock = Clock(lambda: self.loop.now)
+        # It probes, and stores terms. Its fence() would block, so _fence() takes that method's place.
+        self.fencer = Fencer(UUID, self.failover_log, lambda *_: NoFence(), 0, clock)
+        absent: Any = SimpleNamespace(purge=lambda uuid: None)  # only relinquish() is used, which needs nothing else
+        self._worker = ReplicaWorker(
+            absent, absent, self.failover_log, UUID, absent, absent, replica_dir=None, exporter=None, clock=clock
+        )
+        self._switchover = SwitchoverResponder("switchover", self.machine, cast("ServerLink", self))
+
+    @property
+    def needs_override(self) -> bool:
+        stale = self.machine.can_force and self.machine.failover.override_reason is not None
+        return stale and not self.fencer._is_forced(self._contact_ns())
+
+    def on_handover(self, peer: Peer, session: int, term: int, epoch: int) -> None:
+        super().on_handover(peer, session, term, epoch)
+        if not self._switchover.on_handover(peer, Header(Kind.HANDOVER, session, term, epoch)):
+            reply = handover.from_record(self.host.record, term, guest_here=self.host.domain is not None)
+            self.send(peer, reply, session=session, term=term)
+
+    def on_state_change(self) -> None:
+        super().on_state_change()
+        self._switchover.report()
+
+    def execute(self, step: ev.Instruction) -> None:
+        match step:
+            case ev.ProbePeer(attempt):
+                self.fencer_thread.submit(lambda: self.post(self.fencer.probe(attempt, self._contact_ns())))
+            case ev.FencePeer() | ev.RequireOverride():
+                self._fence(step)
+            case ev.StoreTerm(owner=Side.LOCAL):
+                self.after_sync(lambda: self.fencer.store_term(step))
+            case ev.StoreTerm():
+                self.fencer_thread.submit(lambda: self.post(self.fencer.store_term(step)))
+            case ev.Relinquish(term, epoch):
+                self.replica_thread.submit(lambda: self.post(self._worker.relinquish(term, epoch)))
+            case _:
+                super().execute(step)
+
+    def _contact_ns(self) -> int:
+        return self.detector.last_message_ns if self.detector else 0
+
+    def _fence(self, step: ev.FencePeer | ev.RequireOverride) -> None:
+        """As GuestDriver._fence() and Fencer.fence()."""
+        host, machine, contact_ns = self.host, self.machine, self._contact_ns()
+        unreachable, new_hello = machine.peer.unreachable_ns > 0, self.connections.watch_for_hello()
+        term, epoch = machine.term + 1, machine.session.replica_epoch or 0
+        failover = FailoverRecord(UUID, NAME, host.other.name, term, epoch, FailoverPhase.FENCING, host.boot_id)
+
+        def returned() -> bool:
+            return (unreachable and self._contact_ns() > contact_ns) or new_hello()
+
+        def done(result: FenceResult, **flags: bool) -> None:
+            self.post(ev.FenceDone(step.attempt, result, self.loop.now, **flags))
+
+        def job() -> Iterator[float]:
+            forced, stale = self.fencer._is_forced(contact_ns), isinstance(step, ev.RequireOverride)
+            if stale and not forced:
+                done(FenceResult(False, "no override"), no_override=True)
+                return
+            try:
+                self.failover_log.begin(failover)
+            except StateError as error:
+                done(FenceResult(False, str(error)))
+                return
+            if returned():
+                done(FenceResult(False, "reachable again"), cancelled=True)
+                return
+            host.world.oracles.overridden |= stale
+            result = FenceResult(True, "forced") if forced else (yield from host.other.switch.fence(host, returned))
+            if result.fenced:
+                self.failover_log.advance(UUID, FailoverPhase.FEEDING, proof=result.detail)
+            done(result)
+
+        self.fencer_thread.submit(job)

@@ -1,0 +1,323 @@
+"""The driver of the real PrimaryMachine, in place of primary/main.py and primary/service.py, and its supervisor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from checkpointd.ha import start_gate
+from checkpointd.ha.ownership import Ownership, PeerAddress, Side
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.policy import PrimaryPolicy
+from checkpointd.primary.machine.scheduler import Fixed
+from checkpointd.util.domain_info import identity_of
+from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
+from checkpointd.wire import messages as m
+from checkpointd.wire.server import Peer
+from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS
+from tests.support.rigs.primary_machine import BASE
+from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process
+from tests.support.simulation.host import UUID, Host
+from tests.support.simulation.oracles import Data
+from tests.support.simulation.secondary import Epoch, Secondary
+
+POLICY = replace(BASE, interval=Fixed(round(0.9 * TICK * SECOND)))  # an epoch is due at each tick
+HEARTBEAT = m.Heartbeat(1, 0, 0, 0, 0)
+
+
+class Connection:
+    """A client's connection to a secondary, which is replaced when it breaks or times out (wire/control_client.py)."""
+
+    def __init__(self, host: Host, process: Process, address: str, deliver: Callable[[int, object], None]) -> None:
+        """`deliver` receives each reply, after the number of its session."""
+        self.address = address
+        self.server: Secondary | None = None  # None: not connected
+        self._host, self._process, self._deliver, self._network = host, process, deliver, host.world.network
+        self._peer = Peer(b"", b"")
+        self._received_ns = 0
+
+    def maintain(self) -> bool:
+        """Close a dead connection, or open a new one. Return whether that has happened."""
+        host, server, now = self._host, self.server, self._host.world.now
+        if server:
+            reset = not server.alive and server.host.powered
+            reset = reset and self._network.connects("replication", host.name, self.address)
+            if reset or now - self._received_ns >= REPLY_TIMEOUT_NS:
+                self.server = None
+        elif accepting := host.connect(self.address):
+            self._peer = Peer(host.name.encode(), b"%d" % next(host.world.numbers), host.name)
+            self.server, self._received_ns = accepting, now
+            accepting.clients[self._peer.route] = self._reply
+        return self.server is not server
+
+    def send(self, hello: m.Hello, message: object) -> None:
+        """Send a message in the session of `hello`. It is lost without a connection."""
+        if server := self.server:
+            link, peer = ("replication", self._host.name, self.address), self._peer
+            self._network.send(link, message, server, lambda: server.receive(peer, hello.session, hello.term, message))
+
+    def _reply(self, peer: Peer, session: int, message: object) -> None:
+        def arrive() -> None:
+            if self.server and peer is self._peer:
+                self._received_ns = self._host.world.now
+                self._deliver(session, message)
+
+        self._network.send(("replication", self.address, self._host.name), message, self._process, arrive)
+
+
+class Engine(Process):
+    """Protects the host's domain. An epoch is a single part, and a full sync takes one epoch."""
+
+    def __init__(
+        self, host: Host, policy: PrimaryPolicy, peer: PeerAddress, unprotected: Problem | None = None
+    ) -> None:
+        """Attach as _protect() in primary/main.py does. Raises StateError."""
+        super().__init__(host.world, "engine", host.frozen)
+        domain, before = host.domain, host.record
+        assert domain is not None
+        handed_over = before.handed_over if before.domain == identity_of(domain.info) else 0
+        if not handed_over:
+            host.update(lambda old: start_gate.adopted(old, domain.info, [host.probe]).protected_by(peer, ["xvda"]))
+        if unprotected:
+            host.unblock(domain)
+        self.host, self.domain, self.term = host, domain, host.record.term
+        self.machine = PrimaryMachine(
+            policy,
+            host.store.reserve_epochs(UUID).start,
+            self.loop.now,
+            buffering=domain.buffering,
+            replicated=before.secondary is Side.PEER,
+            unprotected=unprotected,
+            term=self.term,
+            handed_over=handed_over,
+        )
+        if handed_over:
+            host.pause(domain)
+        self.contact_ns = 0  # of the last reply
+        self.lost_ns: int | None = None  # when the connection of that reply ended; None: it is open
+        self.peer_process: Secondary | None = None  # the last one that has accepted a session
+        self._record = host.record
+        self._hello_due_ns: int | None = 0  # None: it is answered
+        self._arenas: dict[int, Data] = {}
+        self._connection = Connection(host, self, peer.host, self._receive)
+        self._connection.maintain()
+        self._open(next(self.loop.numbers), resume=False)
+
+    def tick(self) -> None:
+        if self._connection.maintain():
+            self.lost_ns, self._hello_due_ns = self.lost_ns or self.loop.now, 0
+        if not self._refused:
+            self._send_hello_if_due()
+            self._send(HEARTBEAT)
+        waiting_ns = int(len(self.domain.buffer) * TICK * SECOND)
+        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.can_fence()))
+
+    def can_fence(self) -> bool:
+        return False
+
+    # ------------------------------------------------------------ the session, as in wire/session.py
+
+    def _open(self, session: int, *, resume: bool) -> None:
+        machine, info, generations = self.machine, self.domain.info, self._record.generations
+        self.host.world.oracles.on_term_used(self.host, self.term)
+        self._hello = m.Hello(
+            session, self.term, info, 1, b"", b"", machine.epoch, resume, generations, machine.policy.managed
+        )
+        self._hello_due_ns = 0
+        self._refused = False
+        self._send_hello_if_due()
+
+    def _send_hello_if_due(self) -> None:
+        if self._hello_due_ns is not None and self.loop.now >= self._hello_due_ns:
+            self._hello_due_ns = self.loop.now + HELLO_RETRY_NS
+            self._send(self._hello)
+
+    def _send(self, message: object) -> None:
+        self._connection.send(self._hello, message)
+
+    def _receive(self, session: int, message: object) -> None:
+        if session != self._hello.session:
+            return
+        self.contact_ns, self.lost_ns = self.loop.now, None
+        match message:
+            case m.HeartbeatAck():
+                pass
+            case m.Ack(epoch, part):
+                self.handle(e.Acked(epoch, part))
+            case m.HelloAck(_, _, last_epoch, replica):
+                same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
+                self._hello, self._hello_due_ns = replace(self._hello, resume=True), None
+                self.handle(e.HelloAcked(same, has_image=False, has_replica=replica is not None, last_epoch=last_epoch))
+            case m.Refused(_, term, code, text):
+                self._refused = True
+                self.loop.log(f"{self.host}: engine refused ({code}): {text}")
+                self.handle(e.RefusedReceived(code, text, term))
+            case m.Missing(epoch, part):
+                self.handle(e.FramesMissing(epoch, part, None))
+            case m.ResyncRequest(reason):
+                self.handle(e.ReplicaRejected(reason))
+            case m.Invalidated():
+                self.handle(e.InvalidatedReceived())
+            case m.SwitchoverReply(problem):
+                self.handle(e.SwitchoverAnswered(problem))
+            case m.HandoverReply(m.HandoverOutcome.RUNNING):
+                self.handle(e.HandoverCompleted())
+            case m.HandoverReply(m.HandoverOutcome.DECLINED, problem):
+                self.handle(e.HandoverDeclined(problem))
+            case m.HandoverReply(_, problem):
+                self.handle(e.HandoverPending(problem))
+
+    # ------------------------------------------------------------ events and instructions
+
+    def handle(self, event: e.PrimaryEvent) -> None:
+        host, machine = self.host, self.machine
+        state, peer_lost = machine.state, machine.peer_lost
+        try:
+            if self.domain.end:
+                self._step(e.GuestEnded(self.domain.end))
+            self._step(event)
+        except StateError:
+            self.crash()
+        if machine.state is not state or machine.peer_lost != peer_lost:
+            if machine.state is PrimaryState.PROTECTED:
+                self.loop.publish(f"{host}: protected by {self._connection.address}")
+            elif machine.reason:
+                self.loop.log(f"{host}: engine {machine.state} ({machine.reason.code})")
+            host.on_state_change()
+
+    def _step(self, event: e.PrimaryEvent | None) -> None:
+        while event is not None and self.alive:
+            steps, event = self.machine.handle(event, self.loop.now), None
+            for step in steps:
+                event = self.execute(step) or event
+
+    def execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
+        """Execute an instruction, and return its result if that must be the next event. Raises StateError."""
+        host, domain = self.host, self.domain
+        match step:
+            case e.Checkpoint(arena):
+                self._arenas[arena], closed = domain.memory, domain.output_epoch if step.close_output else None
+                domain.buffering |= step.close_output
+                domain.output_epoch += step.close_output
+                domain.suspended = step.keep_suspended
+                if domain.suspended:
+                    self.loop.publish(f"{host}: guest suspended")
+                return e.Staged(arena, 1, closed=closed)
+            case e.SendPart(arena, epoch, part):
+                self._send(Epoch(epoch, self._arenas[arena]))
+                self.after(LATENCY, lambda: self.handle(e.Sent(epoch, part)))
+            case e.ReleaseOutput(closed):
+                host.release(domain, closed)
+            case e.ClearDirty() | e.RetainDirty() | e.DiscardInFlight() | e.StartFullSync() | e.Alarm():
+                pass
+            case e.QueryMissing(epoch, part):
+                self._send(m.Query(epoch, part))
+            case e.Precopy(arena):
+                return e.Staged(arena, 0)
+            case e.NewSession():
+                self._open(next(self.loop.numbers), resume=False)
+            case e.SendHello(resume):
+                self._open(self._hello.session, resume=resume)
+            case e.SendInvalidate() | e.SendEnd():
+                self._send(_final_message(step))
+            case e.UnplugOutput():
+                host.unblock(domain)
+            case e.SendSwitchoverRequest():
+                self._send(m.SwitchoverRequest())
+            case e.StoreHandover(epoch):
+                return self._store_handover(epoch)
+            case e.SendHandover(epoch):
+                self._send(m.Handover(epoch, UUID))
+            case e.ClearHandover():
+                host.update(lambda old: replace(old, handed_over=0))
+            case e.PauseGuest():
+                host.pause(domain)
+            case e.UnpauseGuest():
+                host.unpause(domain)
+            case e.ResumeGuest():
+                domain.suspended = False
+            case e.SwitchoverFailed():
+                self.loop.publish(f"{host}: switchover failed")
+            case e.Exit(status, unanswered):
+                self.detach()
+                if unanswered:
+                    host.supervisor = Supervisor(self, _final_message(unanswered))
+                self.on_exit(replace(status, guest=domain.end))
+            case _:
+                raise NotImplementedError(step)
+        return None
+
+    def _store_handover(self, epoch: int) -> e.PrimaryEvent:
+        try:
+            self.host.update(lambda old: replace(old, handed_over=epoch))
+        except StateError as error:
+            return e.HandoverNotStored(Problem("state", str(error)))
+        self.host.pause(self.domain)
+        return e.HandoverStored(epoch)
+
+    # ------------------------------------------------------------ the end
+
+    def detach(self) -> None:
+        """End without a message. A suspended guest is resumed, and blocked output stays blocked."""
+        self.alive = self.domain.suspended = False
+        self.host.engine = None
+        self.host.on_state_change()
+
+    def crash(self) -> None:
+        self.detach()
+        self.host.supervisor = Supervisor(self, m.EngineLost(UUID, m.GuestCondition.RELEASED, "the engine has died"))
+
+    def on_exit(self, status: ExitStatus) -> None:
+        self.store_exit(status)
+
+    def store_exit(self, status: ExitStatus) -> bool:
+        """Update the record as _store_exit() in primary/main.py does. Return False if the write fails."""
+
+        def updated(record: Ownership) -> Ownership:
+            current = (record.domain, record.cluster_term) == (self._record.domain, self._record.cluster_term)
+            return status.apply_to(record) if current else record
+
+        try:
+            self.host.update(updated)
+        except StateError:
+            return False
+        return True
+
+
+def _final_message(step: e.SendInvalidate | e.SendEnd) -> m.Invalidate | m.End:
+    return m.End(step.reason) if isinstance(step, e.SendEnd) else m.Invalidate(step.reason.message, step.keep_pages)
+
+
+class Supervisor(Process):
+    """Repeats a message in the session of an engine that has ended, until another engine or term replaces it."""
+
+    def __init__(self, engine: Engine, message: m.EngineLost | m.Invalidate | m.End) -> None:
+        super().__init__(engine.loop, "supervisor", engine.host.frozen)
+        self._host, self._domain, self._hello, self._message = engine.host, engine.domain, engine._hello, message
+        self._cluster_term = engine._record.cluster_term
+        self._connection = Connection(engine.host, self, engine._connection.address, self._receive)
+
+    def _is_replaced(self) -> bool:
+        host = self._host
+        return bool(host.engine) or host.supervisor is not self or host.record.cluster_term != self._cluster_term
+
+    def tick(self) -> None:
+        if self._is_replaced():
+            self.alive = False
+            return
+        if self._domain.end and isinstance(self._message, m.EngineLost):
+            self._message = m.End(self._domain.end)
+        self._connection.maintain()
+        self._connection.send(self._hello, self._message)
+
+    def _receive(self, _session: int, message: object) -> None:
+        if self._is_replaced() or not isinstance(message, m.Refused | m.Invalidated):
+            return
+        self.alive = False
+        if isinstance(message, m.Refused):
+            self._host.pause(self._domain)
+        elif isinstance(self._message, m.Invalidate):
+            self._host.unblock(self._domain)

@@ -1,0 +1,134 @@
+"""Seeded random schedules of the commands in world.py, pair.py and cluster.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from tests.support.simulation.cluster import Cluster
+from tests.support.simulation.event_loop import LATENCY
+from tests.support.simulation.pair import Pair
+from tests.support.simulation.world import STABLE, World
+
+FAULTS = 12  # per schedule
+PAUSES = (0.0, 0.01, 0.1, 1.0, 3.0, 6.0, 12.0)  # s between two faults, or until a repair; on both sides of each timeout
+MESSAGES = ("Ack", "Epoch", "HelloAck", "Handover", "HandoverReply", "Invalidated")  # that a schedule drops
+
+
+class Fault(NamedTuple):
+    """Templates of commands, separated by semicolons. _draw() supplies the fields."""
+
+    weight: int
+    commands: str
+    repair: str = ""
+
+
+SHARED = (
+    Fault(4, "power-off {host}", "power-on {host}"),
+    Fault(2, "power-off {host}; power-on {host}; xl-create {host}"),
+    Fault(6, "cut {links}", "reconnect {links}"),
+    Fault(1, "delay {host} > {other} {seconds}", f"delay {{host}} > {{other}} {LATENCY}"),
+    Fault(1, "drop {message}", "deliver {message}"),
+    Fault(3, "freeze {host} {process}", "thaw {host} {process}"),
+    Fault(2, "freeze {host}", "thaw {host}"),
+    Fault(2, "kill {running} engine"),
+    Fault(4, "kill {host} secondary"),
+    Fault(3, "toolstack {host} fails", "toolstack {host} works"),
+    Fault(1, "state-dir {host} full", "state-dir {host} works"),
+    Fault(2, "guest {running} reboot"),
+    Fault(2, "xl-create {host}"),
+)
+PAIR = (
+    Fault(2, "state-dir {host} unsynced", "state-dir {host} works"),
+    Fault(2, "fence-of {host} fails", "fence-of {host} works"),
+    Fault(1, "fence-of {host} hangs", "fence-of {host} works"),
+    Fault(3, "fence-of {host} takes {seconds}", "fence-of {host} works"),
+    Fault(2, "fence-of {running} takes 6; fence-of {host} takes {seconds}; cut {links}", "reconnect {links}"),
+    Fault(1, "fence-of {running} fails; cut {links}", "fence-of {running} works; reconnect {links}"),
+    Fault(6, "switchover {running}"),
+    Fault(4, "power-on a; power-on b; xl-create {host}; start-primary a; start-primary b"),
+    Fault(1, "stop-primary {running}", "start-primary {running}"),
+    Fault(1, "guest {running} poweroff", "xl-create {host}"),
+    Fault(2, "force-standalone {running}; force-failover {host}"),
+    Fault(6, "recover"),  # without an operator, most faults would hit an unprotected guest
+)
+CLUSTER = (
+    Fault(6, "switchover-to {host}"),
+    Fault(4, "etcd-takes {seconds}", "etcd-takes 0"),
+    Fault(  # a secondary restarts while the swap of its claim is in flight, and the old engine reconnects
+        2,
+        "freeze {running} agent; etcd-takes {seconds}; cut {running} - all replication; wait 3; "
+        "kill {host} secondary; etcd-takes 0; reconnect {running} - all replication",
+        "thaw {running} agent",
+    ),
+    Fault(2, "quorum lost", "quorum regained"),
+    Fault(2, "kill {host} agent", "start-agent {host}"),
+    Fault(2, "drain {host}", "undrain {host}"),
+    Fault(1, "guest {running} poweroff", "start-guest"),
+)
+
+
+@dataclass(frozen=True)
+class Mode:
+    create: Callable[[int], World]  # from a seed
+    faults: tuple[Fault, ...]
+    configurations: tuple[str, ...] = ("",)  # a schedule starts with one of these commands
+
+
+MODES = {
+    "pair": Mode(Pair, SHARED + PAIR, ("on-peer-loss block", "on-peer-loss continue", "on-peer-loss fence")),
+    "cluster": Mode(Cluster, SHARED + CLUSTER),
+}
+
+
+def explore(name: str, seed: int) -> World:
+    """Apply random faults in one of the MODES, repair everything, and wait for protection. Raises ViolationError, or
+    what the product raises, with the trace and the seed as a note.
+    """
+    mode = MODES[name]
+    world = mode.create(seed)
+    rng = world.rng
+    with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation replay {name} {seed}"):
+        _apply(world, rng.choice(mode.configurations))
+        for fault in rng.choices(mode.faults, [fault.weight for fault in mode.faults], k=FAULTS):
+            fields = _draw(world)
+            _apply(world, fault.commands.format_map(fields))
+            duration = rng.choice(PAUSES[2:]) * rng.choice((1, 1, 3))
+            world.after(duration, partial(_apply, world, fault.repair.format_map(fields)))
+            _pause(world)
+        world.apply("recover")
+    return world
+
+
+def _apply(world: World, commands: str) -> None:
+    for command in filter(None, commands.split("; ")):
+        world.apply(command)
+
+
+def _draw(world: World) -> dict[str, object]:
+    rng, hosts = world.rng, world.hosts
+    host = rng.choices(hosts, [3 if each.domain or each.promotable_replica() else 1 for each in hosts])[0]
+    other = rng.choice([each for each in hosts if each is not host])
+    channels = " ".join(each for each in world.CHANNELS if rng.random() < 0.5)  # none: all
+    return {
+        "host": host,
+        "other": other,
+        "running": rng.choice([each for each in hosts if each.domain] or hosts),
+        "links": f"{host} {rng.choice('---<>')} {rng.choice((other, 'all'))} {channels}".strip(),
+        "process": rng.choice(world.PROCESSES),
+        "message": rng.choice(MESSAGES),
+        "seconds": rng.choice(PAUSES[3:]),
+    }
+
+
+def _pause(world: World) -> None:
+    if world.rng.random() < 0.5:  # most steps of the protocol take milliseconds, so aim at them
+        steps = len(world.trace) + world.rng.randrange(1, 10)
+        world.run(6, until=lambda: len(world.trace) >= steps)
+    else:
+        seconds = world.rng.choice(PAUSES)
+        world.run(min(seconds, STABLE))
+        if seconds > STABLE and not world.is_protected():  # undisturbed epochs cost the most, and show nothing
+            world.run(seconds - STABLE)

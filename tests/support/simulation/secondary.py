@@ -1,0 +1,268 @@
+"""The driver of the secondary's real state machine, in place of secondary/service.py and secondary/guest/driver.py.
+
+It also uses the real failure detector, table of connections and failover log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from checkpointd.ha import arbiter
+from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.ha.containment import compare
+from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
+from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.secondary.guest.engine_connections import Connections
+from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.failure_detector import FailureDetector
+from checkpointd.util.domain_info import HostIdentity, identity_of
+from checkpointd.util.errors import OwnershipError, StateError
+from checkpointd.util.problem import Problem
+from checkpointd.wire import messages as m
+from checkpointd.wire.server import Peer
+from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
+from tests.support.simulation.host import NAME, UUID, Host
+from tests.support.simulation.oracles import Data
+
+if TYPE_CHECKING:
+    from checkpointd.secondary.guest.context import ServerLink
+
+POLICY = FailoverPolicy(engine_restart_ns=15 * SECOND, late_fence_ns=5 * SECOND)  # the defaults
+PEER_TIMEOUT_NS = round(2.5 * SECOND)  # longer than the primary's, so that some faults affect only one side
+HEARTBEAT_ACK = m.HeartbeatAck(1, 0, None)
+
+
+class Epoch(NamedTuple):
+    """The message that stands for all bulk frames of an epoch."""
+
+    number: int
+    memory: Data
+
+
+class Secondary(Process):
+    """Replicates the guest, and starts it from the replica. pair.py and cluster.py add how a failover is decided."""
+
+    def __init__(self, host: Host, machine: SecondaryMachine) -> None:
+        super().__init__(host.world, "secondary", host.frozen)
+        self.host, self.machine = host, machine
+        self.clients: dict[bytes, Callable[[Peer, int, object], None]] = {}  # how to reply, by route
+        self.acked: Data | None = None  # the last epoch that was acknowledged, until it is dropped or started
+        self.connections = Connections(machine, cast("ServerLink", self))
+        self.failover_log = FailoverLog(host.store)
+        self.detector: FailureDetector | None = None  # None before the first session
+        self.replica_thread, self.fencer_thread = Thread(self), Thread(self)
+        self.has_volume_open = False  # exclusively, from the start of a session until the guest is started
+        self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
+        self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
+        self._drop(keep_pages=False)  # the last process's replica
+
+    def tick(self) -> None:
+        now = self.loop.now
+        if self.machine.state in PROMOTED:
+            self.handle(ev.GuestPolled(self.host.domain is not None, now))
+        if (unreachable_ns := self.detector.tick(now) if self.detector else 0) is not None:
+            self.handle(ev.Tick(now, unreachable_ns))
+
+    # ------------------------------------------------------------ messages
+
+    def objection(self, key: str, source: Lineage, term: int) -> Problem | None:
+        """Reply to the start gate of the host with this key."""
+        host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
+        disks = compare(host.record, [host.probe], source, {})
+        return arbiter.objection(host.record, disks, running=host.domain is not None, replica=replica, term=term)
+
+    def send(self, peer: Peer, message: object, *, session: int, term: int) -> None:
+        """The part of ServerLink that the product's classes use here."""
+        self.clients[peer.route](peer, session, message)
+
+    def receive(self, peer: Peer, session: int, term: int, message: object) -> None:
+        if isinstance(message, m.Hello):
+            self.on_hello(peer, message)
+        elif isinstance(message, m.Handover):
+            self.on_handover(peer, session, term, message.epoch)
+        elif not self.connections.owns(peer.key, session, term):
+            pass
+        elif not isinstance(message, Epoch):
+            self._on_control(peer, session, message)
+        elif self._is_missing(message.number):
+            self._received[message.number] = message.memory
+            self.handle(ev.PartComplete(session, message.number, 0, final=True))
+
+    def on_hello(self, peer: Peer, hello: m.Hello) -> None:
+        machine = self.machine
+        if self.detector and hello.session == machine.session.number:
+            self.detector.on_message(self.loop.now)
+        here = self.host.domain is not None and (machine.is_idle or machine.failed_over)
+        self.handle(self.connections.on_hello(peer, hello, self.host.record, guest_here=here))
+
+    def on_handover(self, peer: Peer, session: int, term: int, epoch: int) -> None:
+        self.handle(ev.HandoverReceived(term, epoch, self.connections.owns(peer.key, session, term)))
+
+    def _on_control(self, peer: Peer, session: int, message: object) -> None:
+        machine, reply = self.machine, self.connections.send
+        assert self.detector is not None
+        self.detector.on_message(self.loop.now)
+        self.connections.peer = peer
+        if isinstance(message, m.EngineLost):
+            self.handle(ev.EngineLostReceived(session, released=True, detail=message.detail, now_ns=self.loop.now))
+            return
+        self.handle(ev.MessageReceived(session))
+        match message:
+            case m.Heartbeat() if machine.state not in (SecondaryState.PROMOTING, *PROMOTED):
+                reply(HEARTBEAT_ACK)
+            case m.Query(epoch, part):
+                self.handle(ev.QueryReceived(session))
+                if self._is_missing(epoch):
+                    reply(m.Missing(epoch, part, m.EVERYTHING))
+                elif machine.accepts_epochs and epoch <= machine.session.acked:
+                    reply(m.Ack(epoch, part, final=True))
+            case m.Invalidate(reason, keep_pages):
+                self.handle(ev.InvalidateReceived(session, reason, keep_pages))
+            case m.End(end):
+                self.handle(ev.EndReceived(session, end))
+            case m.SwitchoverRequest():
+                ready = machine.state is SecondaryState.STANDBY and machine.accepts_epochs
+                reply(m.SwitchoverReply(None if ready else problems.HANDOVER_WITHOUT_REPLICA))
+
+    def _is_missing(self, epoch: int) -> bool:
+        return self.machine.accepts_epochs and epoch > self.machine.session.acked and epoch not in self._received
+
+    # ------------------------------------------------------------ events and instructions
+
+    def post(self, event: ev.SecondaryEvent) -> None:
+        """Report the result of a job. A fault or a message may come first."""
+        self.after(LATENCY, lambda: self.handle(event))
+
+    def handle(self, event: ev.SecondaryEvent) -> None:
+        before = self.machine.state
+        for step in self.machine.handle(event):
+            self.execute(step)
+        if self.machine.state is not before:
+            self.on_state_change()
+
+    def on_state_change(self) -> None:
+        reason = self.machine.reason
+        self.loop.log(f"{self.host}: secondary {self.machine.state}" + (f" ({reason.code})" if reason else ""))
+        self.host.on_state_change()
+
+    def execute(self, step: ev.Instruction) -> None:
+        reply, oracles = self.connections.send, self.host.world.oracles
+        match step:
+            case ev.SendAck(epoch, part, final):
+                self.acked = self._received[epoch]
+                reply(m.Ack(epoch, part, final))
+            case ev.Commit(epoch):
+                memory = self._received.pop(epoch)
+                self.replica_thread.submit(lambda: self._commit(epoch, memory))
+            case ev.SendCommitted() | ev.Alarm():
+                pass
+            case ev.BeginSession():
+                peer, hello = self.connections.start_session(step)
+                self.detector = FailureDetector(PEER_TIMEOUT_NS, 0, int(TICK * SECOND), self.loop.now)
+                self._received.clear()
+                self.replica_thread.submit(lambda: self.post(self._open_disks(peer, hello)))
+                self.fencer_thread.submit(lambda: self.failover_log.clear(UUID))
+            case ev.SendHelloAck(session, last_epoch, replica):
+                term, process = self.connections.accept(session).term, HostIdentity(self.host.boot_id, 1, 1)
+                if self.machine.accepts_epochs:
+                    oracles.on_term_used(self.host, term)
+                reply(m.HelloAck(session, term, last_epoch, replica, False, 1, process))
+            case ev.SendRefused(session, code, text):
+                if code == RefusalCode.SPLIT_BRAIN:
+                    oracles.on_split_brain(self.host, text)
+                self.connections.refuse(session, code, text)
+            case ev.SendResyncRequest(reason):
+                reply(m.ResyncRequest(reason))
+            case ev.SendInvalidated():
+                reply(m.Invalidated(self.machine.session.number or 0))
+            case ev.SendEngineLostAck():
+                reply(m.EngineLostAck(self.machine.session.number or 0))
+            case ev.DropReplica(keep_pages):
+                self.acked = None
+                self.replica_thread.submit(lambda: self._drop(keep_pages=keep_pages))
+            case ev.StartGuest():
+                term = self.machine.term
+                self.replica_thread.submit(lambda: self.post(self._start_guest(term)))
+            case ev.ResumeFailover():
+                self.replica_thread.submit(self._resume_failover)
+            case ev.ClearFailoverRecord():
+                self.fencer_thread.submit(lambda: self.failover_log.clear(UUID))
+            case _:
+                raise NotImplementedError(step)
+
+    # ------------------------------------------------------------ the replica, as in secondary/replica/worker.py
+
+    def _open_disks(self, peer: Peer, hello: m.Hello) -> ev.SessionEvent:
+        host, probe, source = self.host, self.host.probe, Lineage(hello.generations, identity_of(hello.info))
+        if host.record.cluster_term != (hello.term if hello.managed else 0):
+            return ev.DisksUnusable(hello.session, "The ownership has changed.")
+        comparison = compare(host.record, [probe], source, {})
+        if refusal := arbiter.may_overwrite(host.record, [probe], comparison, created=True):
+            return ev.DisksUnusable(hello.session, str(refusal), code=refusal.code)
+        if host.domain:
+            return ev.DisksUnusable(hello.session, "The volume is in use.")
+        volume = VolumeRecord(probe.path, probe.identity, VolumeContent.REPLICA, probe.disk)
+        try:
+            host.update(lambda old: old.standing_by(peer.address, source, [volume]))
+        except StateError as error:
+            return ev.DisksUnusable(hello.session, str(error))
+        self.has_volume_open = True
+        if self._memory is None:
+            host.disk = None  # the resync has begun
+        return ev.SessionOpened(hello.session)
+
+    def _commit(self, epoch: int, memory: Data) -> None:
+        if self._memory is None:
+            self.host.disk = memory
+        self._memory = memory
+        self.handle(ev.CommitDone(epoch, 0, (), 0))
+
+    def _drop(self, *, keep_pages: bool) -> None:
+        self._memory = None
+        self.has_volume_open &= keep_pages
+        if not keep_pages and self.host.record.secondary is Side.LOCAL:
+            with suppress(StateError):
+                self.host.update(Ownership.without_replica)
+
+    def after_sync(self, store: Callable[[], ev.SecondaryEvent]) -> None:
+        """Sync the disks, then run `store` on the fencer thread, and report its result."""
+
+        def sync() -> None:
+            self.sync_disks()
+            self.fencer_thread.submit(lambda: self.post(store()))
+
+        self.replica_thread.submit(sync)
+
+    def sync_disks(self) -> None:
+        if self._memory is not None and self.has_volume_open:
+            self.host.disk = self._memory
+
+    def _start_guest(self, term: int) -> ev.GuestStarted | ev.StartFailed:
+        host, now, info = self.host, self.loop.now, self.host.describe_new_domain()
+        self.has_volume_open = False
+        if host.record.has_booted_since(term):
+            self._memory = self.acked = None
+            return ev.StartFailed("The guest has booted.", now, memory_lost=booted_meanwhile(NAME))
+        if host.start_fails or host.domain:
+            return ev.StartFailed("The toolstack has failed.", now)
+        if refusal := arbiter.may_start(host.record, StartAttempt(identity_of(info), [host.probe], True), None):
+            return ev.StartFailed(str(refusal), now)
+        try:
+            host.update(lambda old: host.started(old, info))
+            self.failover_log.advance(UUID, FailoverPhase.FINISHED)
+        except (StateError, OwnershipError) as error:
+            return ev.StartFailed(str(error), now)
+        host.run_domain(info, self._memory, "resumes from the replica")
+        self._memory = self.acked = None
+        return ev.GuestStarted(info.domid)
+
+    def _resume_failover(self) -> None:
+        """The replica has died with the last process, so only a domain that already runs completes the failover."""
+        domain = self.host.domain
+        if self.host.record.failover and domain and not domain.held:
+            self.post(ev.GuestStarted(domain.info.domid))
+        else:
+            self.post(ev.StartFailed("The epoch is lost.", self.loop.now))

@@ -1,0 +1,164 @@
+"""What a pair and a cluster share: hosts, a network, the oracles, and the commands that inject faults."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import ClassVar
+
+from checkpointd.util.domain_info import EndReason
+from tests.support.simulation.event_loop import SECOND, TICK, EventLoop, require
+from tests.support.simulation.host import Domain, Host
+from tests.support.simulation.network import Link, Network
+from tests.support.simulation.oracles import Oracles
+
+SETTLE_TIMEOUT_NS = 120 * SECOND  # four times the longest back-off
+STABLE = 3.0  # s for which a guest must stay protected; longer than both peer timeouts
+
+
+class World(EventLoop, ABC):
+    """Once constructed, the host `a` runs the guest, and `b` protects it."""
+
+    CHANNELS: ClassVar[tuple[str, ...]] = ("replication",)
+    PROCESSES: ClassVar[tuple[str, ...]] = ("engine", "secondary")  # that can be killed or frozen individually
+    hosts: Sequence[Host]
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.network, self.oracles = Network(self), Oracles(self)
+
+    def start(self) -> None:
+        """Switch the hosts on, boot the guest on the first one, and wait for protection."""
+        self._tick()
+        for host in self.hosts:
+            host.power_on()
+            self.after(self.rng.random() * TICK, host.tick)
+        self.hosts[0].disk = ()
+        self.hosts[0].boot()
+        with self.reporting("The guest was being protected for the first time."):
+            self.settle(stable=2 * TICK)
+        self.history.clear()
+
+    def _tick(self) -> None:
+        self.after(TICK, self._tick)
+        self.oracles.tick()
+
+    @contextmanager
+    def reporting(self, context: str) -> Iterator[None]:
+        """Add the trace, and then `context`, to any exception."""
+        try:
+            yield
+        except Exception as error:
+            error.add_note(f"{self.format_trace()}\n{error}\n{context}")
+            raise
+
+    def host(self, name: str) -> Host:
+        return {host.name: host for host in self.hosts}[name]
+
+    def links(self, host: Host, other: Host | None, *channels: str) -> set[Link]:
+        """Return the links in both directions between `host` and `other`; None: and everything else."""
+        others = [other.name] if other else [each.name for each in self.hosts if each is not host]
+        ends = [(channel, name) for channel in channels for name in (["etcd"] if channel == "etcd" else others)]
+        return {link for channel, name in ends for link in ((channel, host.name, name), (channel, name, host.name))}
+
+    @abstractmethod
+    def is_contained(self, domain: Domain) -> bool:
+        """Return whether this domain may keep running while another host starts the guest."""
+
+    @abstractmethod
+    def is_protected(self) -> bool:
+        """Return whether one host runs the guest, another one has its replica, and no change is pending."""
+
+    # ------------------------------------------------------------ commands
+
+    def apply(self, command: str) -> None:
+        """Execute one line of a scenario or a schedule. Raises ValueError for an unknown one."""
+        self.trace.append((self.now, command))
+        self.execute(command.split())
+
+    def execute(self, words: list[str]) -> None:
+        """The commands of both modes. One that does not apply to its host's state has no effect."""
+        network, host = self.network, self.host
+        match words:
+            case ["wait", seconds]:
+                self.run(float(seconds))
+            case ["until", *event]:
+                start, expected = len(self.history), " ".join(event)
+                self.wait(lambda: expected in self.history[start:])
+            case ["recover"]:
+                self.recover()
+            case ["power-off", name]:
+                host(name).power_off()
+            case ["power-on", name]:
+                host(name).power_on()
+            case ["kill", name, "engine"]:
+                host(name).kill_engine()
+            case ["kill", name, "secondary"]:
+                host(name).kill_secondary()
+            case ["freeze", name, *processes]:  # none: the whole host stalls
+                host(name).frozen.update(processes or (*self.PROCESSES, "supervisor", "guest"))
+            case ["thaw", name, *processes]:
+                host(name).frozen.difference_update(processes or host(name).frozen)
+            case ["cut", name, "-" | ">" | "<" as direction, other, *channels]:
+                network.cut |= self._select(name, direction, other, channels)
+            case ["reconnect", name, "-" | ">" | "<" as direction, other, *channels]:
+                network.cut -= self._select(name, direction, other, channels)
+            case ["delay", name, ">", other, seconds]:
+                network.delays["replication", name, other] = float(seconds)
+            case ["drop", message]:
+                network.dropped.add(message)
+            case ["deliver", message]:
+                network.dropped.discard(message)
+            case ["state-dir", name, "works" | "full" | "unsynced" as condition]:
+                host(name).store.condition = condition
+            case ["toolstack", name, "works" | "fails" as condition]:
+                host(name).start_fails = condition == "fails"
+            case ["guest", name, "reboot" | "poweroff" as reason]:
+                host(name).end_guest(EndReason(reason))
+            case ["xl-create", name]:
+                if host(name).record.volumes:  # elsewhere the guest has no disk
+                    host(name).create_domain()
+            case _:
+                raise ValueError(f"unknown command: {' '.join(words)}")
+
+    def _select(self, name: str, direction: str, other: str, channels: Sequence[str]) -> set[Link]:
+        links = self.links(self.host(name), None if other == "all" else self.host(other), *channels or self.CHANNELS)
+        return {link for link in links if direction in ("-", ">" if link[1] == name else "<")}
+
+    # ------------------------------------------------------------ liveness
+
+    def recover(self) -> None:
+        self.repair()
+        self.settle()
+
+    def repair(self) -> None:
+        """End all faults."""
+        self.network.repair()
+        for host in self.hosts:
+            host.frozen.clear()
+            host.start_fails, host.store.condition = False, "works"
+            host.power_on()
+
+    def operate(self) -> None:
+        """Take the steps that the documentation requires of an operator while the guest is not protected."""
+
+    def serving(self, seconds: float) -> list[Host]:
+        """Run for this long. Return the hosts that have replied to the client, apart from replies already in flight."""
+        self.run(0.1)
+        self.oracles.replied.clear()
+        self.run(seconds - 0.1)
+        return [host for host in self.hosts if host in self.oracles.replied]
+
+    def settle(self, stable: float = STABLE) -> Host:
+        """Wait until the guest has been protected and has replied for `stable` seconds. Return its owner."""
+        deadline = self.now + SETTLE_TIMEOUT_NS
+        while True:
+            require(self.now < deadline, "liveness: the guest does not become protected")
+            if self.is_protected():
+                events, serving = len(self.history), self.serving(stable)
+                if serving and self.is_protected() and len(self.history) == events:
+                    return serving[0]
+            else:
+                self.operate()
+                self.run(2 * TICK)
