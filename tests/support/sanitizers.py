@@ -20,10 +20,15 @@ from pathlib import Path
 from tests.support import ROOT
 
 ENVIRONMENT = ROOT / ".state" / "sanitizers"
+INTERPRETER = ENVIRONMENT / "bin" / "python-asan"
 # -fno-wrapv: with Python's own flags, a signed overflow would be defined.
 CFLAGS = "-fsanitize=address,undefined -fno-sanitize-recover=all -fno-wrapv -fno-omit-frame-pointer -g1"
-# Python frees little at exit. Recording the callers of each of its allocations would double the run time.
-ASAN_OPTIONS = "detect_leaks=0:allocator_may_return_null=1:malloc_context_size=0"
+ASAN_OPTIONS = (
+    "detect_leaks=0"  # Python frees little at exit
+    ":allocator_may_return_null=1"  # the product handles a failed allocation
+    ":malloc_context_size=0"  # recording the callers of each of Python's allocations is slow
+    ":quarantine_size_mb=16"  # the default of 256 makes each fork slow
+)
 
 # The default selection, as patterns below tests/unit and tests/integration. It executes code of each C file.
 TESTS = (
@@ -39,9 +44,19 @@ TESTS = (
     "secondary/disk/test_files.py",
     "secondary/replica/test_replica.py",
 )
+# Expensive tests in those files that run other programs than the modules, or that repeat other tests.
+OMITTED = ("compile_without_warnings", "pass_sanitizers", "stress_log", "each_scenario", "test_plots", "test_readiness")
+
+# ASan must be the first library, and Python is not linked with it. `exec -a` makes this script `sys.executable`.
+# STARTUP removes the variable again, because ASan also reports errors in programs such as ip and QEMU.
+LAUNCHER = """\
+#!/bin/bash
+LD_PRELOAD={runtime} exec -a "$0" "${{0%/*}}/python" "$@"
+"""
 
 # Run by each interpreter of the environment. Beside ASan, GCC's UBSan ignores the option log_path.
 STARTUP = """\
+import os; os.environ.pop("LD_PRELOAD", None)
 import site; site.addsitedir({packages!r})
 import checkpointd; checkpointd.__path__.insert(0, {modules!r})
 import ctypes, os; ctypes.CDLL("libubsan.so.1").__sanitizer_set_report_path(os.environb[b"UBSAN_LOG_PATH"])
@@ -58,8 +73,10 @@ def build() -> None:
     """Create ENVIRONMENT, unless it is up to date. Exits if the build fails or omits one of the product's C files."""
     roles = [ROOT / name for name in ("checkpointd", "primary", "secondary")]
     sources = sorted(path for role in roles for kind in ("*.[ch]", "csrc/*.py") for path in role.rglob(kind))
+    runtime = subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
+    launcher = LAUNCHER.format(runtime=runtime)
     startup = STARTUP.format(packages=sysconfig.get_path("purelib"), modules=str(ENVIRONMENT / "checkpointd"))
-    digest = hashlib.sha256(f"{sys.version} {CFLAGS} {startup}".encode())
+    digest = hashlib.sha256(f"{sys.version} {CFLAGS} {launcher} {startup}".encode())
     for path in (*sources, ROOT / "setup.py", ROOT / "deploy/constraints.txt"):
         digest.update(path.read_bytes())
     stamp = ENVIRONMENT / digest.hexdigest()
@@ -83,22 +100,22 @@ def build() -> None:
             sys.exit(f"{source} was not built with the sanitizers. Add it to a module of setup.py.")
     shutil.rmtree(objects)
     Path(sysconfig.get_path("purelib", "venv", {"base": ENVIRONMENT}), "sanitizers.pth").write_text(startup)
+    INTERPRETER.write_text(launcher)
+    INTERPRETER.chmod(0o755)
     stamp.touch()
 
 
 def run(*arguments: str) -> tuple[int, str]:
     """Run the environment's interpreter. Return its exit code, and the reports of it and all its descendants."""
-    runtime = subprocess.check_output(["gcc", "-print-file-name=libasan.so"], text=True).strip()
     with tempfile.TemporaryDirectory() as reports:
         variables = {
-            "LD_PRELOAD": runtime,  # it must be the first library, and Python is not linked with it
             "ASAN_OPTIONS": f"{ASAN_OPTIONS}:log_path={reports}/asan",
             "UBSAN_OPTIONS": f"print_stacktrace=1:log_path={reports}/asan",
             "UBSAN_LOG_PATH": f"{reports}/ubsan",
             "PYTHONMALLOC": "malloc",  # ASan cannot detect an overflow within Python's own arenas
             "CFLAGS": CFLAGS,  # for the fakes, some of which contain product code
         }
-        code = subprocess.run([ENVIRONMENT / "bin/python", *arguments], env=os.environ | variables).returncode
+        code = subprocess.run([INTERPRETER, *arguments], env=os.environ | variables).returncode
         return code, "".join(path.read_text(errors="replace") for path in sorted(Path(reports).iterdir()))
 
 
@@ -123,7 +140,7 @@ def main(*arguments: str) -> int | str:
     selection = f"testpaths={' '.join(default_tests())}"  # applies if the arguments contain no path
     build()
     check_detection()
-    code, reports = run("-m", "pytest", "-o", selection, *arguments)
+    code, reports = run("-m", "pytest", "-o", selection, "-k", f"not ({' or '.join(OMITTED)})", *arguments)
     return f"{reports}The sanitizers reported the errors above." if reports else code
 
 
