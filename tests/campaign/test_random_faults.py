@@ -93,7 +93,7 @@ def test_replica_after_random_faults_equals_the_guest(tmp_path: Path, seed: int)
     injector = FaultInjector(seed)
     with pair_in(tmp_path) as pair:
         guest = pair.guest("dirty:700@20", 8 * MIB)
-        secondary = pair.secondary(peer_timeout=60_000 * MS)
+        secondary = pair.secondary()
         control, bulk = secondary.ports
         with closing(Proxy(control)) as one, closing(Proxy(bulk)) as other:
             # An arena smaller than the largest dirty set, and a mapping budget of half the guest.

@@ -18,7 +18,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
-from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
+from tests.support.rigs.daemon_clocks import ClockedRig, expire
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -57,7 +57,7 @@ class Hosts:
             "DISK_METER": str(self._meter),
             "DISK_METER_PLANT": "1" * plant,
         }
-        secondary = self.rig.secondary("--namespace", target, "--engine-restart-timeout", "60s").ready()
+        secondary = self.rig.secondary("--namespace", target).ready()
         primary = self.rig.primary(self.info(source).domid, "--namespace", source, "--interval", "20ms")
         self.rig.environment = plain
         primary.state("protected")
@@ -108,7 +108,7 @@ class Hosts:
         primary.kill()
         self.transport.send(b"last 1 save lost")
         guest.wait()
-        secondary.state("active")
+        expire(secondary, "active")
         secondary.stop()
         assert not self.volumes_are_equal()
 
@@ -124,8 +124,7 @@ def _bytes_read(pid: int) -> int:
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Hosts]:
-    with nothing_leaks(), Rig(tmp_path) as rig:
-        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
+    with nothing_leaks(), ClockedRig(tmp_path) as rig:
         address = f"127.0.0.1:{rig.udp_port()}"
         with closing(UdpTransport(address)) as transport:
             yield Hosts(rig, transport, address)

@@ -21,6 +21,7 @@ from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
 from tests.support import timeouts
 from tests.support.processes import until
+from tests.support.rigs.daemon_clocks import clock_of
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
 
 if TYPE_CHECKING:
@@ -45,8 +46,8 @@ class Member(Host):
     def record(self) -> Ownership:
         return self.records.load(UUID)
 
-    def run_secondary(self, timeout: str = "300ms", faults: str = "") -> Daemon:
-        return self.secondary("--namespace", self.namespace, "--peer-timeout", timeout, faults=faults).ready()
+    def run_secondary(self, faults: str = "") -> Daemon:
+        return self.secondary("--namespace", self.namespace, faults=faults).ready()
 
     def adopt(self, record: ClusterRecord, peer: Member | None = None) -> None:
         permits.adopt(self.records, self.run_dir, UUID, self.id, record, peer.endpoint if peer else None)
@@ -65,8 +66,13 @@ class Member(Host):
     def await_replica(self, state: str) -> None:
         until(lambda: self.replica().get("state") == state, f"the state {state} of the replica", PATIENCE)
 
+    def lose_peer(self) -> None:
+        """Expire the heartbeat timeout of this host's secondary."""
+        secondary = next(daemon for daemon in reversed(self.daemons) if daemon.name == "secondary")
+        clock_of(secondary).expire(lambda: self.replica().get("state") == "peer-lost", "the heartbeat timeout")
+
     def claim(self, term: int) -> None:
-        self.await_replica("peer-lost")
+        self.lose_peer()
         self.command("secondary", "claim", guest=UUID, term=term)
 
     def promote(self, record: ClusterRecord) -> None:
@@ -163,9 +169,9 @@ def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_bra
     beta.run_secondary()
     assert beta.replica()["state"] == "claimed"
 
-    engine = alpha.start_engine("--peer-timeout=1s")
+    engine = alpha.start_engine()
     until(lambda: beta.status("secondary")["dropped"].get("HELLO"), "an ignored HELLO", PATIENCE)
-    until(lambda: alpha.status("primary").get("peer_lost"), "the timeout of the standby", PATIENCE)
+    clock_of(engine).expire(lambda: alpha.status("primary").get("peer_lost"), "the timeout of the standby")
     beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
     beta.await_replica("failed")
     alpha.adopt(cluster.record, beta)
@@ -247,7 +253,7 @@ def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None
 
 def test_guest_reboots_without_agent_but_not_after_reboot_of_host(cluster: Cluster) -> None:
     alpha, beta = cluster.alpha, cluster.beta
-    beta.run_secondary("1h")
+    beta.run_secondary()
     guest = alpha.boot()
     unprotected = alpha.start_engine()
     assert unprotected.wait() == OwnershipError.exit_code
@@ -284,7 +290,7 @@ def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluste
     alpha.write("one")
     engine.kill()
     guest.kill()
-    beta.await_replica("peer-lost")
+    beta.lose_peer()
     beta.do("failover", NAME, "--force")
     beta.await_replica("active")
     assert beta.record.cluster

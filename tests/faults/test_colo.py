@@ -25,22 +25,14 @@ from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.machine.states import SessionState
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.util import failpoints
-from tests.support.chaos.colo_kills import NO_SLOW_FALLBACK, VM_AND_MACHINE, VM_ONLY, run_plan, steady
+from tests.support.chaos.colo_kills import VM_AND_MACHINE, VM_ONLY, run_plan, steady
 from tests.support.chaos.kill_plans import ENGINE, GUEST, MACHINE, SECONDARY_ONLY, Plan, during_failover
 from tests.support.oracles.kv_history import RecordingTransport, read_input_logs, surviving_history, unexplained_replies
 from tests.support.processes import until
-from tests.support.rigs.fork_server import forking
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 HOUR = 3_600_000 * MS
-LONG_TIMEOUTS: dict[str, Any] = {"peer_timeout": HOUR, "ack_timeout": HOUR, "stall_timeout": 2 * HOUR}
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[None]:
-    with forking(NO_SLOW_FALLBACK):
-        yield
 
 
 class Colo:
@@ -49,7 +41,7 @@ class Colo:
     def __init__(self, pair: Pair, disk: int = 0) -> None:
         self.pair = pair
         self.guest, self.secondary = pair.guest("kv:16@10", disk=disk), pair.secondary()
-        self.engine = pair.engine(self.guest, self.secondary, mode="colo", max_interval=HOUR, **LONG_TIMEOUTS)
+        self.engine = pair.engine(self.guest, self.secondary, mode="colo", max_interval=HOUR)
         self.engine.wait("protected")
         self.driver = self.secondary.driver(self.guest)
         self.transport = RecordingTransport(self.guest.address)
@@ -82,7 +74,7 @@ class Colo:
     def fail_over(self) -> str:
         """Kill the primary VM. Return what the checks find wrong with the promoted guest."""
         self.guest.kill()
-        self.secondary.wait(self.guest, "active")
+        self.secondary.expire(self.guest, "active")
         self.request("get", "n")
         history = surviving_history(read_input_logs(self.guest.logs))
         found = [*self.checker.violations, *unexplained_replies(self.transport.seen, history)]
@@ -98,7 +90,7 @@ class Colo:
 @pytest.fixture
 def start(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Colo]]:
     """Creates a Colo. A busy machine causes neither a checkpoint nor a fallback."""
-    monkeypatch.setattr(policy, "WINDOW_INTERVALS", 1 << 30)
+    monkeypatch.setattr(Comparator, "tick", lambda *_: None)  # a descheduled primary VM has not diverged
     monkeypatch.setattr(policy, "FIRST_BACKOFF_NS", HOUR)
     monkeypatch.setattr(policy.ColoPolicy, "late_at", lambda _, since: since + HOUR)
     monkeypatch.setattr(ColoInterval, "_extrapolate", lambda interval: interval._move(HOUR))
@@ -163,7 +155,7 @@ PLANS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", PLANS, ids=str)
-def test_kill_in_colo_mode_violates_no_guarantee(plan: Plan, server: None, short_tmp_path: Path) -> None:
+def test_kill_in_colo_mode_violates_no_guarantee(plan: Plan, short_tmp_path: Path) -> None:
     report = run_plan(plan, short_tmp_path)
     assert not report.violations, "\n".join(report.violations)
     assert report.replies > 0

@@ -12,6 +12,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -35,15 +36,15 @@ from checkpointd.util.errors import (
     UsageError,
 )
 from checkpointd.util.spawn import module_command
+from tests.support.clock import DIRECTORY_VARIABLE, TIMED_OUT_NS
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
 from tests.support.processes import state_of, stop_process, until, wait_exited
-from tests.support.rigs.installation import PEER_TIMEOUT, PEER_TIMEOUT_ENVIRONMENT
+from tests.support.rigs.daemon_clocks import ClockedRig, clock_of, expire, heartbeat_ages, reported
 
 DOMID = 4
 TIMEOUT = 60.0  # s; expires only if the test fails
 QUICK = ("--engine-restart-timeout", "0s")
-PEER_TIMEOUT_NS = PEER_TIMEOUT * 1_000_000_000
 
 
 @dataclass
@@ -57,8 +58,7 @@ class Site:
 
     @classmethod
     def build(cls, directory: Path, *arguments: str) -> Site:
-        rig = Rig(directory)
-        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
+        rig = ClockedRig(directory)
         address = f"127.0.0.1:{rig.udp_port()}"
         try:
             guest = rig.guest_is_up(rig.guest(DOMID, "--listen", address, *arguments))
@@ -165,6 +165,8 @@ def test_secondary_sigterm_with_the_only_copy_fails_over_before_exit(site: Site)
     secondary.process.send_signal(signal.SIGTERM)
     site.guest.kill()
     primary.kill()
+    until(lambda: status_of(site.rig, secondary)["stopping"], "the start of the shutdown")
+    expire(secondary, "active")
     assert secondary.wait() == 0, "it must exit after the failover"
     assert site.client("user").get("key").value == "kept"
 
@@ -182,11 +184,16 @@ def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: 
 
     def last_heartbeat_is_processed() -> bool:
         """A heartbeat that is still queued at the SIGTERM would count as contact after it."""
-        ages = {each["uuid"]: each["last_heartbeat_age_ns"] for each in status_of(site.rig, secondary)["domains"]}
-        return bool(ages[site.info.uuid] - ages[healthy] > PEER_TIMEOUT_NS // 10)
+        ages = heartbeat_ages(site.rig)
+        return ages[site.info.uuid] - ages[healthy] > 300_000_000
 
     until(last_heartbeat_is_processed, "several later heartbeats of the healthy guest")
-    assert secondary.stop() == 0
+    secondary.process.terminate()
+    until(lambda: status_of(site.rig, secondary)["stopping"], "the start of the shutdown")
+    clock_of(secondary).expire(
+        lambda: reported(secondary, "active"), "the failover", lambda: [heartbeat_ages(site.rig).get(healthy, 0)]
+    )
+    assert secondary.wait() == 0
     secondary.catch_up()
     states = secondary.notifications[since:]
     assert states.index(f"STATUS={site.info.uuid} active") < states.index(f"STATUS={healthy} invalidated")
@@ -201,7 +208,7 @@ def test_primary_sigterm_after_guest_death_keeps_the_replica(site: Site) -> None
     primary.process.send_signal(signal.SIGTERM)
     primary.process.send_signal(signal.SIGCONT)
     assert primary.wait() == HostLostError.exit_code
-    secondary.state("active")
+    expire(secondary, "active")
     assert site.client("user").get("key").value == "kept"
 
 
@@ -213,7 +220,7 @@ def test_standalone_after_secondary_loss_releases_output(site: Site) -> None:
     with pytest.raises(FenceError, match="is reachable, so its host is running"):
         send_command(entry, "standalone", guest=site.info.uuid)
     secondary.kill()
-    primary.state("disconnected")
+    expire(primary, "disconnected")
     until(lambda: _accepts_standalone(entry, site.info), "the acceptance of the override")
     assert site.client("after").set("key", "alone").version == 2
     site.rig.secondary(*QUICK).ready().state("standby")
@@ -229,7 +236,7 @@ def _accepts_standalone(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
 
 def test_standalone_without_engine_releases_output_only_after_secondary_loss(site: Site) -> None:
     standalone = "standalone", site.info.name, "--force"
-    primary, secondary = site.protect(secondary=("--peer-timeout", "1h"))
+    primary, secondary = site.protect()
     primary.kill()
     refused = site.checkpointd(*standalone)
     assert refused.returncode == OwnershipError.exit_code
@@ -246,9 +253,7 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
 
 
 def test_primary_with_another_secondary_is_refused_while_a_replica_may_exist(site: Site) -> None:
-    primary, _ = site.protect(
-        secondary=("--peer-timeout", "1h")
-    )  # a shorter timeout would cause a failover before the next engine starts
+    primary, _ = site.protect()
     primary.kill()
     elsewhere = site.rig.start("elsewhere", "primary", "--domid", str(DOMID), "--secondary", "127.0.0.1:1:2")
     assert elsewhere.wait() == UsageError.exit_code
@@ -260,7 +265,7 @@ def test_primary_after_failover_accepts_any_secondary(site: Site) -> None:
     primary, standby = site.protect()
     primary.kill()
     site.guest.kill()
-    standby.state("active")
+    expire(standby, "active")
     argv = ("--domid", str(DOMID), "--namespace", "secondary", "--secondary", "127.0.0.1:1:2")
     site.rig.start("back", "primary", *argv).ready()
 
@@ -279,7 +284,7 @@ def test_guest_shutdown_causes_no_failover(site: Site, verb: str, code: int) -> 
         found: dict[str, Any] = status_of(site.rig, secondary)["domains"][0]
         return found
 
-    until(lambda: domain()["last_heartbeat_age_ns"] > PEER_TIMEOUT_NS + 1e9, "1 s beyond the heartbeat timeout")
+    clock_of(secondary).expire(lambda: domain()["last_heartbeat_age_ns"] > TIMED_OUT_NS, "the heartbeat timeout")
     assert domain()["state"] == "invalidated"
     assert not EmbeddedHypervisor("secondary", site.rig.run_dir).domains()
 
@@ -306,10 +311,10 @@ def test_guest_reboot_is_protected_again(site: Site) -> None:
 
 
 def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
-    primary, secondary = site.protect("--on-peer-loss", "block", "--peer-timeout", "400ms")
+    primary, secondary = site.protect("--on-peer-loss", "block")
     secondary.kill()
     since = primary.catch_up()
-    primary.state("disconnected")
+    expire(primary, "disconnected")
     site.send("writer 1 set key value")
     until(lambda: site.view().buffered, "a buffered reply")
     site.wait_step()
@@ -322,16 +327,16 @@ def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
 
 def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None:
     """A heartbeat timeout is not enough. Output is released only once the secondary's process is known to be dead."""
-    primary, secondary = site.protect("--on-peer-loss", "continue", "--peer-timeout", "400ms")
+    primary, secondary = site.protect("--on-peer-loss", "continue")
     stop_process(secondary.pid)
-    primary.state("disconnected")
+    expire(primary, "disconnected")
     site.send("writer 1 set key value")
     until(lambda: site.view().buffered, "a buffered reply")
     assert site.view().buffering
     primary.catch_up()
     assert "unprotected" not in " ".join(primary.notifications)
     secondary.kill()
-    primary.state("unprotected")
+    expire(primary, "unprotected")
     assert site.client("writer").set("key", "value").version == 1
     assert not site.view().buffering
     since = primary.catch_up()
@@ -342,12 +347,13 @@ def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None
 
 def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> None:
     """A frozen secondary receives no heartbeats, which proves nothing about the primary. The session must continue."""
-    primary, secondary = site.protect("--peer-timeout", f"{PEER_TIMEOUT + 1}s")
+    primary, secondary = site.protect()
     session = status_of(site.rig, secondary)["domains"][0]["session"]
     secondary.catch_up()
     before = len(secondary.notifications)
     stop_process(secondary.pid)
-    primary.state("disconnected")  # 1 s after the secondary's timeout
+    expire(primary, "disconnected")
+    clock_of(secondary).jump()
     since = primary.catch_up()
     os.kill(secondary.pid, signal.SIGCONT)
     primary.state("protected", since=since)
@@ -384,11 +390,24 @@ def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -
 # -------------------------------------------------------------------- failovers
 
 
+def test_heartbeat_timeout_expires_by_the_real_clock(site: Site) -> None:
+    """The primary dies in its first full sync. If a busy machine causes an earlier timeout, the result is the same."""
+    with patch.dict(site.rig.environment, {DIRECTORY_VARIABLE: ""}):
+        secondary = site.rig.secondary("--peer-timeout", "300ms").ready()
+    assert site.rig.primary(DOMID, faults="send.frame=kill").wait() == -signal.SIGKILL
+
+    def timed_out() -> bool:
+        reasons = [domain["reason"] for domain in status_of(site.rig, secondary)["domains"]]
+        return any(reason and reason["code"] == "sync-interrupted" for reason in reasons)
+
+    until(timed_out, "the heartbeat timeout")
+
+
 def test_frozen_primary_is_fenced(site: Site) -> None:
     primary, secondary = site.protect()
     answer = site.client("writer").set("key", "value")
     stop_process(primary.pid)
-    secondary.state("active")
+    expire(secondary, "active")
     site.guest.wait()  # killed by the fence
     os.kill(primary.pid, signal.SIGCONT)
     assert primary.wait() == HostLostError.exit_code
@@ -403,7 +422,7 @@ def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> No
     """
     _, secondary = site.protect()
     site.guest.kill()
-    secondary.state("active")
+    expire(secondary, "active")
     (there,) = EmbeddedHypervisor("secondary", site.rig.run_dir).domains()
     address = f"127.0.0.1:{site.rig.udp_port()}"
     # A live migration does not query the peer. Here, another state directory gets the guest past the start gate.
@@ -426,7 +445,7 @@ def test_replica_on_disk_fails_over_and_kept_image_verifies(site: Site, tmp_path
     assert (images / f"{site.info.uuid}.image").stat().st_size == 4 << 20
     assert site.client("writer").set("key", "value").version == 1
     site.guest.kill()
-    secondary.state("active")
+    expire(secondary, "active")
     assert site.client("reader").get("key").value == "value"
     latest = keep / f"{site.info.uuid}.latest"
     verified = site.checkpointd("stream", "verify", str(latest))
@@ -458,8 +477,7 @@ def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
 
 def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path: Path) -> None:
     """This happens when one guest was started on this host, and the other was promoted."""
-    with Rig(tmp_path) as rig:
-        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
+    with ClockedRig(tmp_path) as rig:
         rig.secondary().ready()
         for namespace in ("primary", "secondary"):
             rig.guest_is_up(rig.guest(DOMID, "--namespace", namespace, "--name", f"of-{namespace}"))

@@ -149,7 +149,7 @@ def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None
     guest, secondary, _ = pair.protected(LOAD, disk=SIZE)
     assert_consistent(secondary, guest)
     guest.kill()
-    secondary.wait(guest, "active")
+    secondary.expire(guest, "active")
     promoted = pair.promoted(guest)
     step = toolstack.query(promoted).step
     until(lambda: toolstack.query(promoted).step > step + 300, "writes of the promoted guest")

@@ -18,11 +18,12 @@ from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context
+from tests.support.clock import NEVER_NS, ON_REQUEST_NS
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import get, metrics_of, resource_usage, status_of, url_of
 from tests.support.processes import until
-from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
-from tests.support.rigs.pair import MS, Pair
+from tests.support.rigs.daemon_clocks import ClockedRig
+from tests.support.rigs.pair import Pair
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,6 @@ class Protected:
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
-        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
         rig.guest_is_up(rig.guest(4, "--memory", "8MiB", "--program", "dirty:200@20"))
         self.secondary = rig.secondary().ready()
         self.primary = rig.primary(4, "--interval", "20ms")
@@ -97,7 +97,7 @@ class Protected:
 
 @pytest.fixture
 def protected(tmp_path: Path) -> Iterator[Protected]:
-    with nothing_leaks(), Rig(tmp_path) as rig:
+    with nothing_leaks(), ClockedRig(tmp_path) as rig:
         yield Protected(rig)
 
 
@@ -200,11 +200,11 @@ CORRUPTIONS = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced":
 @pytest.mark.parametrize("what", CORRUPTIONS)
 def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> None:
     """The engine's next hello resumes the suspended session. The other guest's session is not interrupted."""
-    secondary = pair.secondary(peer_timeout=30_000 * MS)
+    secondary = pair.secondary()
     guests = [pair.guest("dirty:32@50", domid=domid) for domid in (4, 5)]
     kind, at = CORRUPTIONS[what]
     reduce = "always" if kind is Kind.COMPRESSED else "off"
-    faulty = pair.engine(guests[0], secondary, ack_timeout=400 * MS, compression=reduce)
+    faulty = pair.engine(guests[0], secondary, ack_timeout=ON_REQUEST_NS, peer_timeout=NEVER_NS, compression=reduce)
     healthy = pair.engine(guests[1], secondary, compression=reduce)
     for engine in (faulty, healthy):
         engine.wait("protected")
@@ -226,11 +226,11 @@ def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> Non
     until(lambda: secondary.alarm(guests[0]), "an alarm")
     assert "suspended" in secondary.alarm(guests[0])
     (epoch,) = corrupted
+    faulty.clock.expire(lambda: "disconnected" in faulty.states, "the ack timeout")
     until(lambda: faulty.acked >= epoch, "the ack of the corrupted epoch")
     for guest, engine in zip(guests, (faulty, healthy), strict=True):
         engine.wait("protected")
         engine.committed()
         assert secondary.replica(guest).equal
-    assert "disconnected" in faulty.states
     assert healthy.states == ["syncing", "protected"]
     assert not secondary.alarm(guests[1])

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from checkpointd.wire.messages import FromPrimary, Invalidate
-from tests.support.processes import stop_process, until
+from tests.support.clock import NEVER_NS, ON_REQUEST_NS
+from tests.support.processes import stop_process
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary
 
 PIDFD_GETFD = 438  # system call number, the same on every architecture
@@ -86,19 +87,23 @@ def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping
         guest.kill()
         engine.service.stop()
         unblock.set()
-        secondary.wait(guest, "invalidated", "active")
-    engine.thread.join()
+        engine.wait("stopping", "stopped")
+        engine.clock.expire(lambda: engine.thread.over, "the engine's exit")
+        secondary.expire(guest, "invalidated", "active")
     assert secondary.state(guest) == "active"
 
 
 @pytest.mark.expiring("hypervisor.embedded.domain.ALIVE_TIMEOUT", "hypervisor.embedded.domain.MAP_TIMEOUT")
 def test_primary_with_stalled_guest_keeps_the_replica(pair: Pair) -> None:
     """The guest's host process is stopped or starved, so the replica may be the only usable copy."""
-    # The stall timeout also sets the limit of the watchdog, which would end this process on a busy machine.
-    guest, secondary, engine = pair.protected(stall_timeout=3000 * MS, suspend_timeout=200 * MS)
+    guest, secondary, engine = pair.protected(
+        stall_timeout=ON_REQUEST_NS, peer_timeout=NEVER_NS, suspend_timeout=200 * MS
+    )
     stop_process(guest.process.pid)
     try:
-        until(lambda: engine.thread.over or secondary.state(guest) in ("invalidated", "active"), "the engine's exit")
+        engine.clock.expire(
+            lambda: engine.thread.over or secondary.state(guest) in ("invalidated", "active"), "the engine's exit"
+        )
         assert secondary.state(guest) != "invalidated"
     finally:
         os.kill(guest.process.pid, signal.SIGCONT)

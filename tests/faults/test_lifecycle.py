@@ -25,6 +25,7 @@ from checkpointd.secondary.machine.events import OutOfSpace
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError
 from checkpointd.wire.frames import Kind
+from tests.support.clock import NEVER_NS, ON_REQUEST_NS
 from tests.support.oracles.resources import value_of
 from tests.support.processes import stop_process, until
 from tests.support.rigs.pair import MS, Engine, Guest, Pair, Secondary, Table
@@ -37,14 +38,16 @@ SETTLED = 12
 
 
 def test_replica_dropped_by_secondary_makes_the_primary_resync(pair: Pair) -> None:
-    guest, secondary, engine = pair.protected(interval=3000 * MS)  # the next epoch restores the replica
+    guest, secondary = pair.guest(), pair.secondary()
+    engine = pair.engine(guest, secondary, interval=ON_REQUEST_NS, peer_timeout=NEVER_NS)
+    until(lambda: engine.service.status().committed_epoch, "the first commit")
     driver = secondary.driver(guest)
     session = driver.machine.session.number
     assert session is not None
     secondary.service._server.post(lambda: driver.handle(OutOfSpace(session, "out of memory")))
     until(lambda: engine.states.count("syncing") == 2, "the resync")  # the first "syncing" is the initial sync
+    engine.clock.expire(lambda: secondary.state(guest) == "standby", "the next epoch, which restores the replica")
     engine.wait("protected")
-    engine.committed()
     assert secondary.replica(guest).equal
 
 
@@ -78,7 +81,8 @@ def test_dropped_output_raises_one_alarm_per_burst(
 
 
 def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    _, _, engine = pair.protected(interval=10_000 * MS)
+    engine = pair.engine(pair.guest(), pair.secondary(), interval=10_000 * MS)
+    engine.wait("protected")
     monkeypatch.setattr(EmbeddedOutput, "stats", lambda self: OutputStats(9, 600, 1000, 0, 0, buffering=True))
     until(lambda: engine.service.status().early_epochs.get("output-full", 0) >= 2, "two early epochs")
 
@@ -176,7 +180,7 @@ def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pai
     """The host resumes the guest with its output blocked (invariant 5)."""
     failpoints.arm(f"hv.resume@{SETTLED}=fail")
     guest = pair.guest("dirty:256@20", 6 * MIB)
-    secondary = pair.secondary(engine_restart_timeout=10_000 * MS)
+    secondary = pair.secondary(engine_restart_timeout=NEVER_NS)
     engine = pair.engine(guest, secondary)
     until(lambda: engine.thread.over, "the engine's exit")
     assert isinstance(engine.thread.error, HypervisorError)
@@ -216,12 +220,10 @@ def test_hypervisor_call_failing_while_disconnected_is_retried(pair: Pair, call:
             return -errno.EIO
         return int(original(*arguments))
 
-    guest, secondary, engine = pair.protected(
-        "dirty:64@20", peer_timeout=200 * MS, tap=lambda table: table.replace(call, fail)
-    )
+    guest, secondary, engine = pair.protected("dirty:64@20", tap=lambda table: table.replace(call, fail))
     acks = secondary.acks(guest)
     acks.mute = True
-    engine.wait("disconnected")
+    engine.clock.expire(lambda: "disconnected" in engine.states, "the heartbeat timeout")
     on.set()
     toolstack.balloon_out(guest.info, [300, 301])
     until(lambda: failing, f"a failure of {call}")
@@ -356,7 +358,7 @@ def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
     for engine in engines:
         engine.wait("protected")
     guests[1].kill()
-    secondary.wait(guests[1], "active")
+    secondary.expire(guests[1], "active")
     assert engines[1].thread.error is None
     for guest, engine in ((guests[0], engines[0]), (guests[2], engines[2])):
         engine.committed()
@@ -368,7 +370,7 @@ def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
 def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     guest = pair.guest("dirty:1500@20", 8 * MIB)
     until(lambda: guest.step > 1500, "all its pages written")
-    secondary = pair.secondary(engine_restart_timeout=10_000 * MS)
+    secondary = pair.secondary(engine_restart_timeout=NEVER_NS)
     failpoints.arm("hv.resume@30=fail")  # the engine dies without notifying the secondary
     engine = pair.engine(guest, secondary)
     until(lambda: engine.thread.over, "the engine's exit")
@@ -393,12 +395,10 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
 def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair) -> None:
     """At the cut the secondary has all pages of an epoch, but not its end frame. Only that frame is resent."""
     guest = pair.guest("dirty:600@20", 4 * MIB)
-    secondary = pair.secondary(peer_timeout=30_000 * MS)
+    secondary = pair.secondary()
     control, bulk = secondary.ports
     with closing(Proxy(control)) as first, closing(Proxy(bulk)) as second:
-        engine = pair.engine(
-            guest, secondary, via=(first.port, second.port), interval=100 * MS, peer_timeout=20_000 * MS
-        )
+        engine = pair.engine(guest, secondary, via=(first.port, second.port), interval=100 * MS)
         engine.wait("protected")
         engine.committed()
         session = engine.service._peer.session
@@ -439,7 +439,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair)
     engine.wait("protected")
     engine.committed()
     guest.kill()
-    alarm = str(secondary.wait(guest, "failed").alarm)
+    alarm = str(secondary.expire(guest, "failed").alarm)
     assert "--fence-command" in alarm
     assert "The primary is not fenced" in alarm
     secondary.service.stop()
@@ -457,7 +457,7 @@ def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair)
     engine.wait("protected")
     engine.committed()
     guest.kill()
-    secondary.wait(guest, "failed")  # there is no fence
+    secondary.expire(guest, "failed")  # there is no fence
     secondary.service.stop()
     secondary.service.release(guest.info.uuid, "discarded", replica=True)
     secondary.thread.join()

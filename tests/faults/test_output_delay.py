@@ -4,32 +4,38 @@ from __future__ import annotations
 
 import errno
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from checkpointd.demo.rig import Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from checkpointd.primary.machine import output_delay
 from checkpointd.util.errors import UnsupportedGuestError
+from tests.support.clock import EXPIRY_NS, NEVER, NEVER_NS, ON_REQUEST, ON_REQUEST_NS, SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
 from tests.support.processes import until
-from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
-from tests.support.rigs.pair import MS, Pair, Table
+from tests.support.rigs.daemon_clocks import ClockedRig, clock_of
+from tests.support.rigs.pair import Pair, Table
 from tests.support.rigs.proxy import Proxy
 
 TIMEOUT = 60.0  # s; expires only if the test fails
 
 
+def set_after_delay(clock: SkippingClock, client: KvClient, value: str) -> int:
+    """Set a key, and expire the engine's maximum output delay while the reply is buffered. Return the key's version."""
+    with ThreadPoolExecutor() as pool:
+        reply = pool.submit(client.set, "key", value)
+        clock.expire(reply.done, "the reply")
+    return reply.result().version
+
+
 def test_stalled_epochs_release_output_after_the_maximum_delay(pair: Pair) -> None:
-    guest, secondary, engine = pair.protected(max_output_delay=500 * MS)
+    guest, secondary, engine = pair.protected(max_output_delay=ON_REQUEST_NS, peer_timeout=NEVER_NS)
     client = guest.client("user")
     engine.gate.hold(lambda header: True)
-    assert client.set("key", "value").version == 1
+    assert set_after_delay(engine.clock, client, "value") == 1
     assert secondary.state(guest) != "standby", "the replica must be invalid before the reply is released"
     assert "invalidating" in engine.states
     engine.gate.let_go()
@@ -40,7 +46,9 @@ def test_stalled_epochs_release_output_after_the_maximum_delay(pair: Pair) -> No
 
 def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> None:
     # The guest's working set fits an arena.
-    guest, secondary, engine = pair.protected("dirty:800@20", 8 << 20, max_output_delay=500 * MS)
+    guest, secondary, engine = pair.protected(
+        "dirty:800@20", 8 << 20, max_output_delay=ON_REQUEST_NS, peer_timeout=NEVER_NS
+    )
     until(lambda: guest.step > 800, "all its pages written")
     engine.committed()
     sent = engine.service._sender.sent_bytes
@@ -48,7 +56,7 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     engine.committed()
     before = engine.service._sender.sent_bytes
     # The guest sends nothing, so simulate a buffered packet.
-    engine.service._stats.output_waiting = lambda: 0 if "invalidating" in engine.states else 10_000 * MS  # type: ignore[method-assign]
+    engine.service._stats.output_waiting = lambda: 0 if "invalidating" in engine.states else EXPIRY_NS  # type: ignore[method-assign]
     until(lambda: "invalidating" in engine.states, "the expiry of the maximum delay")
     engine.wait("protected")
     engine.committed()
@@ -56,11 +64,8 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     assert secondary.replica(guest).equal
 
 
-def test_guest_with_network_disk_is_released_and_not_protected_again(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair) -> None:
     """Deadlock: the guest suspends only after its disk request has left, and the request waits for that epoch."""
-    monkeypatch.setattr(output_delay, "PROMPT_SUSPEND_NS", 60_000 * MS)  # a busy machine may delay the engine's poll
     asks: list[bool] = []  # the guest has a disk request outstanding, and cannot suspend
     late: list[bool] = []  # a suspend request has timed out
     stops: list[bool] = []  # the guest has suspended after that
@@ -105,12 +110,18 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(
 
 def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_path: Path) -> None:
     """On a slow link, a new engine needs a minute to receive the digests of the secondary's pages."""
-    with nothing_leaks(), Rig(tmp_path) as rig, closing(Proxy(rig.ports["bulk"])) as link:
-        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
+    with nothing_leaks(), ClockedRig(tmp_path) as rig, closing(Proxy(rig.ports["bulk"])) as link:
         address = f"127.0.0.1:{rig.udp_port()}"
         rig.guest_is_up(rig.guest(4, "--listen", address, "--memory", "64MiB"))
         secondary = rig.secondary().ready()
-        via = ("--secondary", f"127.0.0.1:{rig.ports['control']}:{link.port}", "--max-output-delay", "1s")
+        via = (
+            "--secondary",
+            f"127.0.0.1:{rig.ports['control']}:{link.port}",
+            "--max-output-delay",
+            ON_REQUEST,
+            "--peer-timeout",
+            NEVER,
+        )
         engine = rig.primary(4, *via)
         engine.state("protected")
         with closing(UdpTransport(address)) as transport:
@@ -119,7 +130,7 @@ def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_p
             link.rate = 5000
             engine.kill()
             engine = rig.primary(4, *via)
-            assert client.set("key", "after").version == 2
+            assert set_after_delay(clock_of(engine), client, "after") == 2
             assert status_of(rig, engine)["state"] != "protected"
             link.rate = None
             engine.state("protected")

@@ -20,7 +20,8 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from tests.support import timeouts
 from tests.support.oracles.resources import get, url_of
-from tests.support.processes import until, wait_stopped
+from tests.support.processes import state_of, until, wait_stopped
+from tests.support.rigs.daemon_clocks import clock_of, expire
 from tests.support.rigs.embedded_hosts import (
     NAME,
     UUID,
@@ -31,12 +32,10 @@ from tests.support.rigs.embedded_hosts import (
     protected,
     two_hosts,
 )
-from tests.support.rigs.installation import PEER_TIMEOUT
 from tests.support.volume_changes import replaced
 
 NEWER = "written-on-beta"
 FORCE = (NAME, "--force")
-FAILOVER = f"{PEER_TIMEOUT}s"  # the peer timeout in tests that need a failover
 
 
 @pytest.fixture
@@ -49,7 +48,7 @@ def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> 
     """Kill guest and primary, while their host stays up, and write newer data on beta."""
     primary.kill()
     guest.kill()
-    secondary.state("active")
+    expire(secondary, "active")
     beta.write(NEWER)
 
 
@@ -60,7 +59,7 @@ def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> 
 def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_writes(hosts: Hosts, then: str) -> None:
     alpha, beta = hosts
     alpha.environment["CHECKPOINTD_UNSAFE_OUTPUT"] = "yes"
-    guest, primary, secondary = protected(alpha, beta, timeout="1s")
+    guest, primary, secondary = protected(alpha, beta)
     del alpha.environment["CHECKPOINTD_UNSAFE_OUTPUT"]
     if then == "failover with buffered output":
         assert primary.stop() == 0
@@ -83,12 +82,13 @@ def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_w
 def test_replica_is_not_started_after_a_boot_during_its_promotion(hosts: Hosts, attempt: str) -> None:
     """Its memory is older than the volumes. This applies to the attempt in progress, and to a retry."""
     alpha, beta = hosts
-    options = ("--namespace", beta.namespace, "--peer-timeout", FAILOVER, "--engine-restart-timeout", "0s")
+    options = ("--namespace", beta.namespace, "--engine-restart-timeout", "0s")
     secondary = beta.secondary(*options, faults=f"secondary.before-start={attempt}").ready()
     guest = alpha.boot()
     primary = alpha.protect(beta)
     primary.kill()
     guest.kill()
+    clock_of(secondary).expire(lambda: state_of(secondary.pid) == "T", "the failpoint")
     assert wait_stopped(secondary.pid)
     guest = beta.boot()
     beta.write(NEWER)
@@ -161,7 +161,7 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
 
 def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) -> None:
     alpha, beta = hosts
-    running = protected(alpha, beta, timeout=FAILOVER)
+    running = protected(alpha, beta)
     os.truncate(beta.volume, 2 * beta.volume.stat().st_size)
     fail_over(beta, *running)
     domid = beta.hypervisor.find(uuid=UUID).domid
@@ -172,7 +172,7 @@ def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) ->
 
 def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
-    fail_over(beta, *protected(alpha, beta, timeout=FAILOVER))
+    fail_over(beta, *protected(alpha, beta))
     alpha.start_secondary()
     beta.shut_down(beta.protect(alpha))
     alpha.do("failover", *FORCE)
@@ -186,7 +186,7 @@ def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
 def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, where: str, accident: str) -> None:
     """The backups are from before the failover: in them alpha is the owner, and beta has an ancestor of its disk."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, timeout=FAILOVER)
+    guest, primary, secondary = protected(alpha, beta)
     victims = {"alpha": [alpha], "beta": [beta], "both": [alpha, beta]}[where]
     backups = [host.back_up_state() if accident == "restored" else None for host in victims]
     fail_over(beta, guest, primary, secondary)
@@ -206,7 +206,7 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     alpha, beta = hosts
     alpha.shut_down(alpha.boot())
     backup = alpha.back_up_state()  # of a guest that was never protected
-    fail_over(beta, *protected(alpha, beta, timeout=FAILOVER))
+    fail_over(beta, *protected(alpha, beta))
     beta.shut_down()
     alpha.lose_state(backup)
     assert_refused(alpha.try_boot(), "lost, restored or copied")
@@ -216,7 +216,7 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
 def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_path: Path) -> None:
     """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, timeout=FAILOVER, disk=disk)
+    guest, primary, secondary = protected(alpha, beta, disk=disk)
     keys, address = (alpha.directory / "state/keys").resolve(), f"127.0.0.1:{Rig.udp_port()}"
     with Host(short_tmp_path / "c", "primary", keys, address) as gamma:
         if disk != "0B":
@@ -227,7 +227,7 @@ def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_
         assert refused.process.poll() == SplitBrainError.exit_code, refused.tail()
     primary.kill()
     guest.kill()
-    secondary.state("active")
+    expire(secondary, "active")
     assert beta.read() == ("" if disk == "0B" else "old")
 
 
@@ -237,7 +237,7 @@ def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_
 def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     """The old host has not rebooted, which proves nothing about a failover."""
     alpha, beta = hosts
-    guest, primary, secondary = protected(alpha, beta, timeout=FAILOVER)
+    guest, primary, secondary = protected(alpha, beta)
     fail_over(beta, guest, primary, secondary)
     assert_refused(alpha.try_boot(), "The guest runs on the peer")
     forced = alpha.run("standalone", *FORCE)

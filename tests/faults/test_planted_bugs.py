@@ -332,7 +332,7 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
     else:
         checker.timed_out("set", checked, "new")
     guest.kill()
-    secondary.wait(guest, "active")
+    secondary.expire(guest, "active")
     checker.answer("get", checked, "", guest.client("reader").get(checked))
     assert_detected("; ".join(checker.violations), planted)
 
@@ -400,7 +400,7 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
     until(lambda: _arrived(driver._receiver.assembler, held), "its pages on the secondary")
     guest.kill()
     found = ""
-    if secondary.wait(guest, "active", "failed").state == "failed":
+    if secondary.expire(guest, "active", "failed").state == "failed":
         found = secondary.alarm(guest)
         assert "torn" in found
         secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever
@@ -429,7 +429,7 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     engine.committed()
     found = secondary.replica(guest).difference
     guest.kill()
-    failed = secondary.wait(guest, "active", "failed").state == "failed"
+    failed = secondary.expire(guest, "active", "failed").state == "failed"
     if failed:
         assert "its device state does not match its memory" in secondary.alarm(guest)
         secondary.stop_without_waiting()  # otherwise its shutdown would wait for the failover forever

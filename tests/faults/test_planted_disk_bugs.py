@@ -167,7 +167,9 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     until(in_resync, "the resync")
     guest.kill()
     # A failed failover is retried, so a poll of the current state could miss it.
-    until(lambda: {"failed", "active"} & {*secondary.states} or _has_no_replica(secondary, guest), "a decision")
+    secondary.clock.expire(
+        lambda: {"failed", "active"} & {*secondary.states} or _has_no_replica(secondary, guest), "a decision"
+    )
     found = secondary.alarm(guest) if "failed" in secondary.states else ""
     assert secondary.state(guest) != "active"
     secondary.stop_without_waiting()

@@ -5,7 +5,6 @@ The observer runs on the driver's own thread, around each instruction, so no res
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -116,10 +115,7 @@ def secondary_receives_split_brain(pair: Pair) -> Transition:
 
 
 @pytest.mark.parametrize("run", [primary_ends_protection, secondary_drops_replica, secondary_receives_split_brain])
-def test_transition_is_published_at_once_with_its_alarm(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch, run: Callable[[Pair], Transition]
-) -> None:
-    monkeypatch.setattr(status_snapshot, "OVERDUE_NS", math.inf)
+def test_transition_is_published_at_once_with_its_alarm(pair: Pair, run: Callable[[Pair], Transition]) -> None:
     transition = run(pair)
     before, (change, after) = transition.before, transition.reported[0]
     assert (before.gauge_states, before.gauge_protected_since, before.not_ready) == ([before.state], before.since, None)

@@ -65,7 +65,7 @@ def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, pyt
 
     check_readiness_follows(secondary, f"Cannot create {namespace}", replace_with_file, namespace.unlink)
     guest.kill()
-    secondary.wait(guest, "active")
+    secondary.expire(guest, "active")
 
 
 def test_prepared_host_process_is_replaced_after_a_kill(pair: Pair, python: Path) -> None:
@@ -80,4 +80,4 @@ def test_prepared_host_process_is_replaced_after_a_kill(pair: Pair, python: Path
     os.kill(first, signal.SIGKILL)
     until(lambda: waiting() not in (0, first), "its replacement")
     guest.kill()
-    secondary.wait(guest, "active")
+    secondary.expire(guest, "active")

@@ -16,7 +16,7 @@ from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.wire.keys import KeyStore
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until, wait_exited
-from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
+from tests.support.rigs.daemon_clocks import ClockedRig, expire
 
 TIMEOUT = 60.0  # s; expires only if the test fails
 DOMID = 4
@@ -42,9 +42,7 @@ def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
     KeyStore(tmp_path / "keys").own()
     for name in ("a", "b"):
         shutil.copytree(tmp_path / "keys", tmp_path / name / "state" / "keys")
-    with nothing_leaks(), Rig(tmp_path / "a") as a, Rig(tmp_path / "b") as b:
-        for host in (a, b):
-            host.environment |= PEER_TIMEOUT_ENVIRONMENT
+    with nothing_leaks(), ClockedRig(tmp_path / "a") as a, ClockedRig(tmp_path / "b") as b:
         address = f"127.0.0.1:{Rig.udp_port()}"
         a.guest_is_up(a.guest(DOMID, "--listen", address, "--disk", f"{DISK >> 20}MiB"))
         standby = {host: host.secondary("--engine-restart-timeout", "0s").ready() for host in (a, b)}
@@ -65,7 +63,7 @@ def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
                 assert client.save("n").value == str(turn)
                 os.kill(guest_on(host, namespace).host.pid, signal.SIGKILL)
                 engine.kill()
-                standby[other].state("active", since=since)
+                expire(standby[other], "active", since=since)
                 host, other, namespace = other, host, "secondary"
                 assert client.incr("m").value == str(turn)
                 assert guest_on(host, namespace).promoted_term == turn + 1

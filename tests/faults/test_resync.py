@@ -29,7 +29,7 @@ REGIONS = 32
 STOP = 24 * MIB  # bytes that are sent before the interruption
 # Bytes that may be repeated: the parts in transit and the one before them, of 2 MiB at most, and partial regions.
 REPEATED = 8 * MIB
-OPTIONS: dict[str, Any] = {"disk_journal": MIB, "peer_timeout": 3600 * 10**9}
+OPTIONS: dict[str, Any] = {"disk_journal": MIB}
 
 
 @pytest.fixture(autouse=True)
@@ -114,9 +114,8 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
     elif lost == "link":
         link = secondary.acks(guest)
         link.mute = True
-        with monkeypatch.context() as patch:
-            patch.setattr(machine, "FULL_SYNC_TIMEOUT_FACTOR", 0)  # the timeout expires immediately
-            until(lambda: engine.service.status().state != "syncing", "the engine's timeout")
+        monkeypatch.setattr(machine, "FULL_SYNC_TIMEOUT_FACTOR", 1)
+        engine.clock.expire(lambda: engine.service.status().state != "syncing", "the engine's timeout")
     else:
         engine.gate.let_go = lambda: None  # type: ignore[method-assign]  # nothing more may leave
         engine.stop()

@@ -17,7 +17,7 @@ from checkpointd.demo.rig import Rig
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError, VolumeSizeError
 from tests.support.processes import until
-from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT
+from tests.support.rigs.daemon_clocks import ClockedRig
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -54,8 +54,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    with closing(Rig(tmp_path)) as rig:
-        rig.environment |= PEER_TIMEOUT_ENVIRONMENT
+    with closing(ClockedRig(tmp_path)) as rig:
         yield Site(rig)
 
 

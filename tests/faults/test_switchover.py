@@ -13,6 +13,7 @@ from checkpointd.daemon.control import send_command
 from checkpointd.ha.ownership import Side
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from tests.support.processes import until
+from tests.support.rigs.daemon_clocks import clock_of
 from tests.support.rigs.switchover import ENGINE, NAME, START_FAILS, TARGET, interrupt, two_hosts
 
 METER = Path(__file__).parents[1] / "support" / "disk_meter"
@@ -96,7 +97,9 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
         secondary.wait()
         assert primary.stop() == 1
         if restart:
-            source.protect(target, "--on-peer-loss", "continue").state("handed-over")
+            primary = source.protect(target, "--on-peer-loss", "continue")
+            primary.state("handed-over")
+            clock_of(primary).advance()
         assert source.command("standalone", NAME)[0] == UsageError.exit_code
         assert not source.runs_guest
         code, output = source.command("standalone", NAME, "--force")

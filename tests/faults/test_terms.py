@@ -10,14 +10,8 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import RefusedError
 from tests.support.chaos.kills import stale_engine_refused
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.installation import (
-    FAILOVER_STATES,
-    PEER_TIMEOUT,
-    Installation,
-    check_exit,
-    reported,
-    wait_failover,
-)
+from tests.support.rigs.daemon_clocks import expire, reported
+from tests.support.rigs.installation import FAILOVER_STATES, QUIET, Installation, check_exit, wait_failover
 
 pytestmark = pytest.mark.slow
 
@@ -75,7 +69,7 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
     secondary = on.start_secondary("--unsafe-no-fencing")
     on.start_primary().state("protected")
     on.process_of("primary").kill()
-    secondary.state("promoting")
+    expire(secondary, "promoting")
     assert on.guest_view().buffering, "nothing may leave the old guest"
     assert on.clients.no_replies_for(0.3)
     secondary.state("failed")  # the old guest holds the address, so two guests never reply
@@ -106,7 +100,8 @@ def test_secondary_without_a_session_never_fails_over(installation: Installation
     for daemon in (on.process_of("secondary"), on.process_of("primary"), on.guest):
         daemon.kill()
     secondary = on.start_secondary()
-    assert on.clients.no_replies_for(2 * PEER_TIMEOUT)
+    on.outlast_timeout()
+    assert on.clients.no_replies_for(QUIET)
     assert not reported(secondary, *FAILOVER_STATES)
     assert on.hosts() == []
     assert on.clients.abort() == []

@@ -29,7 +29,7 @@ NEVER, NEVER_NS = "1h", 3600 * 10**9  # the maximum of most options; outlasts on
 STEP_NS = ON_REQUEST_NS // SLACK_DIVISOR // 2  # per tick; twice as much would count as a stall of the daemon itself
 TIMED_OUT_NS = ON_REQUEST_NS + STEP_NS  # once a message is older than this, a tick has acted on its timeout
 EXPIRY_NS = TIMED_OUT_NS + STEP_NS
-MAX_LIVE_AGE_NS = ON_REQUEST_NS // 4  # of a live peer's last message; a neighbour counts as alive up to half
+MAX_LIVE_AGE_NS = ON_REQUEST_NS // 4  # of a live peer's last message; a neighbour counts as alive up to 2/3
 REPEAT_DELAY = 0.5  # s until expire() advances again; doubles each time, so that the sum stays below NEVER
 _DAY_NS = 24 * NEVER_NS  # outlasts all that one test skips
 
@@ -46,6 +46,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.block.io_stall.LIMIT": _DAY_NS // 10**9,
     "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
+    "checkpointd.daemon.status_snapshot.OVERDUE_NS": _DAY_NS,
     "checkpointd.hypervisor.xen.recovery.cleanup.LATE_SUSPEND": ON_REQUEST_NS // 10**9,
     "checkpointd.hypervisor.xen.recovery.machine.END_TIMEOUT": ON_REQUEST_NS // 10**9,
     "checkpointd.hypervisor.xen.recovery.machine.EXIT_TIMEOUT": ON_REQUEST_NS // 10**9,

@@ -31,10 +31,10 @@ from checkpointd.preflight.local_checks import exit_code, run_checks
 from checkpointd.preflight.result import CheckResult, Verdict
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
 from checkpointd.wire.keys import KeyStore
-from tests.support.rigs.pair import MS, Guest, Pair, Secondary
+from tests.support.rigs.pair import Guest, Pair, Secondary
 from tests.support.timeouts import LONG
 
-TIMEOUT = 4.0  # s to connect, and without a heartbeat; a busy machine may delay a thread for seconds
+TIMEOUT = 4.0  # s to connect; a busy machine may delay a thread for seconds
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def guest(pair: Pair) -> Guest:
 
 @pytest.fixture
 def secondary(pair: Pair) -> Secondary:
-    return pair.secondary(peer_timeout=int(TIMEOUT * 1000) * MS)
+    return pair.secondary()
 
 
 def check(pair: Pair, ports: tuple[int, int], timeout: float = LONG, **options: Any) -> list[CheckResult]:
@@ -134,7 +134,7 @@ def test_failed_over_guest_passes_and_its_copy_is_refused(pair: Pair, guest: Gue
     engine.wait("protected")
     engine.committed()
     guest.kill()
-    secondary.wait(guest, "active")
+    secondary.expire(guest, "active")
     engine.thread.join()
     hypervisor = EmbeddedHypervisor("secondary", pair.directory / "run")
     assert hypervisor.find(uuid=guest.info.uuid)
@@ -168,7 +168,7 @@ def test_start_gate_query_reports_replica_and_running_guest(pair: Pair, guest: G
     assert objection() == RefusalCode.REPLICA
     engine.committed()
     guest.kill()
-    secondary.wait(guest, "active")
+    secondary.expire(guest, "active")
     engine.thread.join()
     assert objection() == RefusalCode.RUNNING
 

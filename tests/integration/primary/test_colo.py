@@ -11,6 +11,7 @@ from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.waiting_frames import WaitingFrames
 from checkpointd.primary.machine.scheduler import ColoInterval
+from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire import versions
 from checkpointd.wire.frames import Vouch
@@ -25,18 +26,18 @@ if TYPE_CHECKING:
     from checkpointd.daemon.status import ColoStatus
 
 HOUR = 3_600_000 * MS
-PATIENT: dict[str, Any] = {"peer_timeout": HOUR}  # a busy test machine must not end COLO
 
 
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
-    """In COLO mode only triggers cause checkpoints, and slowness causes no fallback."""
+    """In COLO mode only triggers cause checkpoints, and a fallback keeps its reason."""
 
     def stretch(interval: ColoInterval, _: float) -> None:
         interval.ns = HOUR if interval.transfer_ns else interval.min_ns
 
     monkeypatch.setattr(ColoInterval, "_move", stretch)
-    monkeypatch.setattr(policy, "WINDOW_INTERVALS", 10**6)
+    monkeypatch.setattr(policy, "FIRST_BACKOFF_NS", HOUR)
+    monkeypatch.setattr(Comparator, "tick", lambda *_: None)  # a descheduled primary VM has not diverged
     with pair_in(tmp_path) as pair:
         yield pair
 
@@ -49,7 +50,7 @@ def colo(engine: Engine) -> ColoStatus:
 
 def start(pair: Pair) -> tuple[Any, Engine]:
     guest = pair.guest()
-    return guest.client("a"), pair.engine(guest, pair.secondary(**PATIENT), mode="colo", interval=200 * MS, **PATIENT)
+    return guest.client("a"), pair.engine(guest, pair.secondary(), mode="colo", interval=200 * MS)
 
 
 def await_colo(engine: Engine) -> None:
@@ -107,13 +108,15 @@ def test_vouch_for_another_output_epoch_releases_nothing_and_falls_back(
 def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(pair: Pair) -> None:
     guest = pair.guest("kv:200@200", memory=16 << 20)
     options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 1 << 20}
-    engine = pair.engine(guest, pair.secondary(**PATIENT), **options, **PATIENT)
+    engine = pair.engine(guest, pair.secondary(), **options)
     until(lambda: engine.service.status().early_epochs["memory-full"], "the trigger")
 
 
 def test_bug_in_mirror_thread_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, engine = start(pair)
+    await_colo(engine)
     monkeypatch.setattr(MirrorLink, "flush", lambda *_: 1 // 0)
-    _, engine = start(pair)
+    client.set("key", "value")  # the thread runs only for a packet or a checkpoint, and an idle guest causes neither
     await_reason(engine, "colo-mirror-failed")
     engine.acked_beyond(2)
 

@@ -26,6 +26,7 @@ from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import NoSuchDomainError, RefusedError
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
+from tests.support.clock import NEVER_NS
 from tests.support.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
@@ -35,7 +36,7 @@ ARENA_PAGES = 512  # all of the guest's memory
 def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> None:
     """Every page is known, so pre-copy stages no part. Its dirty bits must not stay in the arena."""
     guest = pair.guest()
-    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)  # no timeout between the engines
+    secondary = pair.secondary()
     first = pair.engine(guest, secondary)
     first.wait("protected")
     first.committed()
@@ -55,8 +56,7 @@ def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> N
 def test_newly_attached_engine_is_not_treated_as_stuck(pair: Pair, tmp_path: Path) -> None:
     """The secondary probes the host after the new engine has attached, but before its HELLO arrives."""
     guest = pair.guest()
-    # The first engine has to detach within the peer timeout.
-    secondary = pair.secondary(engine_restart_timeout=int(LIMIT) * 1000 * MS, peer_timeout=4000 * MS)
+    secondary = pair.secondary(engine_restart_timeout=NEVER_NS)
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
@@ -64,7 +64,7 @@ def test_newly_attached_engine_is_not_treated_as_stuck(pair: Pair, tmp_path: Pat
     engine.thread.join()
     engine.stop()
     with closing(EmbeddedHypervisor("primary", tmp_path / "run").attach(guest.info.domid)):
-        secondary.wait(guest, "engine-lost", "fencing", "active")
+        secondary.expire(guest, "engine-lost", "fencing", "active")
         assert secondary.state(guest) == "engine-lost"
 
 
@@ -97,7 +97,7 @@ def test_checkpoint_clears_replica_digests(pair: Pair, tmp_path: Path) -> None:
 def test_after_reboot_returns_new_domain(pair: Pair, tmp_path: Path) -> None:
     """The new domain does not exist yet when the old one ends."""
     guest = pair.guest()
-    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)
+    secondary = pair.secondary()
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
     guest.transport().send(b"c 1 reboot")
@@ -144,7 +144,7 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
     a HELLO_ACK of the old session must not start the full sync in the new one.
     """
     guest = pair.guest()
-    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)
+    secondary = pair.secondary()
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
     service = engine.service
@@ -190,7 +190,7 @@ def test_arena_larger_than_receive_buffer_invalidates_previous_replica(pair: Pai
     guest.
     """
     guest = pair.guest(memory=8 << 20)
-    secondary = pair.secondary(receive_buffer=5 << 20, peer_timeout=int(LIMIT) * 1000 * MS)
+    secondary = pair.secondary(receive_buffer=5 << 20)
     first = pair.engine(guest, secondary, checkpoint_buffer=1 << 20)
     first.wait("protected")
     first.service._events.put(RuntimeError("the engine dies"))
@@ -213,7 +213,7 @@ def test_thread_start_failure_ends_engine_with_error(pair: Pair, monkeypatch: py
 def test_sender_error_is_the_engines_error(pair: Pair) -> None:
     """The traceback references an arena, which therefore cannot be freed. That must not mask the original error."""
     guest = pair.guest()
-    secondary = pair.secondary(peer_timeout=int(LIMIT) * 1000 * MS)
+    secondary = pair.secondary()
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
 
@@ -234,12 +234,12 @@ def test_watchdog_timeout_exceeds_idle_loop_period(pair: Pair, monkeypatch: pyte
     class Watched(Watchdog):
         def __init__(self, limit: Callable[[], float], progress: Callable[[], int], **more: Any) -> None:
             limits.append(limit())
-            super().__init__(limit, progress, **more)
+            super().__init__(lambda: NEVER_NS / 1e9, progress, **more)
 
     monkeypatch.setattr(service, "Watchdog", Watched)
     second = 1000 * MS
-    secondary = pair.secondary(peer_timeout=int(LIMIT) * second)
-    engine = pair.engine(
+    secondary = pair.secondary()
+    pair.engine(
         pair.guest(),
         secondary,
         heartbeat=3 * second,
@@ -247,5 +247,5 @@ def test_watchdog_timeout_exceeds_idle_loop_period(pair: Pair, monkeypatch: pyte
         stall_timeout=second,
         suspend_timeout=second,
     )
-    engine.wait("protected")
+    until(lambda: limits, "the watchdog")
     assert limits[0] > 3

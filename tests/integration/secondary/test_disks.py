@@ -15,7 +15,7 @@ from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, LONG_PEER_TIMEOUT_NS, ScriptedEngine, SecondaryLab, lab_in
+from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 from tests.support.status import problem_text
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def test_failover_disks_match_last_epoch(lab: SecondaryLab) -> None:
     engine.send(engine.frames(3, {1: 3}, final=False, writes=written(0, 0, Y, 3)))
     engine.wait(m.Ack, 4)
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     ((_, memory, _),) = lab.secondary.hypervisor.started
     assert (memory[4096], volume(lab)) == (2, X)
 
@@ -66,7 +66,7 @@ def test_synced_epoch_is_reported_and_survives_restart(lab: SecondaryLab) -> Non
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
     assert volume(lab) == X
-    lab.restart_secondary(peer_timeout=60 * 10**9)
+    lab.restart_secondary()
     engine.close()
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("epoch") == 2, "what is left")
     assert lab.secondary.domain()["state"] == SecondaryState.WAITING
@@ -83,7 +83,7 @@ def test_volume_replaced_while_down_is_overwritten_only_after_discard(lab: Secon
     lab.secondary.close()
     engine.close()
     (lab.directory / "xvda").write_bytes(b"?" * SIZE)
-    lab.restart_secondary(peer_timeout=60 * 10**9)
+    lab.restart_secondary()
     until(lambda: (lab.secondary.domain()["disks"] or {}).get("state") == "unknown", "the scan of the volumes")
     refused = lab.engine(session=8, info=GUEST)
     assert refused.wait(m.Refused).code == "split-brain"
@@ -123,7 +123,7 @@ def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab)
 
 
 def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
-    lab.restart_secondary(disk_journal=MIB, peer_timeout=LONG_PEER_TIMEOUT_NS)
+    lab.restart_secondary(disk_journal=MIB)
     protected(lab).close()
     engine = lab.engine(session=8, info=GUEST, first_epoch=3)
     assert engine.wait(m.HelloAck).disks.epoch > 0
@@ -166,7 +166,7 @@ def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, cop
         assert not released(), "its primary is connected"
     for each in lab.engines:
         each.close()
-    until(released, "the release of its volumes")
+    lab.secondary.expire_until(released, "the release of its volumes")
     report = ownership_overrides.promote_disks(
         ownership_overrides.find(lab.directory, GUEST.uuid, None, lambda _: True), lab.directory
     )

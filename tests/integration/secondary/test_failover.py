@@ -24,17 +24,9 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
 from checkpointd.wire.supervisor_client import SupervisorLink
+from tests.support.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS
 from tests.support.processes import until
-from tests.support.rigs.secondary import (
-    INFO,
-    LIMIT_S,
-    LONG_PEER_TIMEOUT_NS,
-    OTHER,
-    PEER_TIMEOUT_NS,
-    TAIL,
-    SecondaryLab,
-    page_of,
-)
+from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, TAIL, SecondaryLab, page_of
 from tests.support.status import problem_text
 
 
@@ -50,7 +42,7 @@ def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:
     lab.secondary.wait_state(SecondaryState.STANDBY)
     assert lab.secondary.fence.calls == []
     engine.close()
-    domain = lab.secondary.wait_state(SecondaryState.ACTIVE)
+    domain = lab.secondary.expire(SecondaryState.ACTIVE)
     assert (domain["committed_epoch"], domain["term"]) == (2, 2)
     assert lab.secondary.fence.calls == ["probe", "fence"]
     ((info, memory, context),) = lab.secondary.hypervisor.started
@@ -75,7 +67,7 @@ def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:
 def test_promoted_guest_gone_is_ended_also_after_restart(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("checkpointd.secondary.machine.machine.GONE_NS", 0)
     lab.engine().protect().close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     lab.secondary.hypervisor.started.clear()
     assert "no longer runs here" in problem_text(lab.secondary.wait_state(SecondaryState.ENDED)["reason"])
     lab.restart_secondary()
@@ -87,7 +79,7 @@ def test_rebooted_primary_with_guest_running_here_is_not_accepted(lab: Secondary
     """xl assigns the second name if the guest's own is in use."""
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     ((info, *rest),) = lab.secondary.hypervisor.started
     lab.secondary.hypervisor.started[0] = (replace(info, name=name), *rest)  # type: ignore[assignment]  # as it was
     assert lab.engine(session=8, info=replace(INFO, domid=99)).wait(m.Refused).code != "returned"
@@ -106,7 +98,7 @@ def test_frames_received_during_fence_are_released(lab: SecondaryLab, complete: 
     lab.secondary.fence.fence = slowly  # type: ignore[method-assign]  # to stop it at the right place
     engine = lab.engine().protect()
     engine.control.close()
-    assert fencing.wait(LIMIT_S)
+    lab.secondary.expire_until(fencing.is_set, "the fence")
     frames = engine.frames(2, {1: 5})
     engine.send(frames if complete else frames[:-1])
     used = lab.secondary.service._budget
@@ -122,7 +114,7 @@ def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) ->
     lab.secondary.fence.result = FenceResult(False, "it does not answer; pull its plug")
     engine = lab.engine().protect()
     engine.close()
-    domain = lab.secondary.wait_state(SecondaryState.FAILED)
+    domain = lab.secondary.expire(SecondaryState.FAILED)
     assert "pull its plug" in problem_text(domain["reason"])
     assert lab.secondary.service.not_ready()
     back = lab.engine(resume=True)
@@ -137,13 +129,13 @@ def test_lost_primary_stays_unreachable_after_a_late_tick(lab: SecondaryLab) -> 
     """Otherwise `failover --force` would be refused, and a stopping secondary would exit with the only copy."""
     lab.secondary.fence.result = FenceResult(False, "no reply")
     lab.engine().protect().close()
-    lab.secondary.wait_state(SecondaryState.FAILED)
+    lab.secondary.expire(SecondaryState.FAILED)
     service, found = lab.secondary.service, queue.SimpleQueue[tuple[bool, bool]]()
     (driver,) = service._drivers.values()
 
     def late_tick() -> None:
         assert driver._liveness.detector
-        driver._liveness.detector._last_tick_ns -= LONG_PEER_TIMEOUT_NS
+        driver._liveness.detector._last_tick_ns -= ON_REQUEST_NS
         driver.tick(service._clock())
         found.put((driver.machine.can_force, driver.machine.has_only_copy))
 
@@ -166,9 +158,9 @@ def test_stop_just_after_host_loss_completes_failover(
     monkeypatch.setattr(lab.secondary.fence, "probe", slowly)
     lab.engine().protect().close()
     if in_probe:
-        assert probing.wait(LIMIT_S)
+        lab.secondary.expire_until(probing.is_set, "the probe")
     lab.secondary.service.stop()
-    until(lambda: probing.is_set() or not lab.secondary.service._drivers, "the probe, or the exit")
+    lab.secondary.expire_until(lambda: probing.is_set() or not lab.secondary.service._drivers, "the probe, or the exit")
     proceed.set()
     lab.secondary._thread.join(LIMIT_S)
     assert lab.secondary.hypervisor.started, "the guest runs nowhere"
@@ -198,7 +190,7 @@ def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pyte
                 supervisor.send(STRANDED)
             return noting.is_set()
 
-        until(noted, "the failover record")
+        (until if watched else lab.secondary.expire_until)(noted, "the failover record")
         lab.engine(session=8)
         until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.deferred, "the new engine's Hello")
         proceed.set()
@@ -211,7 +203,7 @@ def test_promoted_guest_hello_from_same_host_is_classified(lab: SecondaryLab, hy
     """A promoted guest is protected in a later term, but not by its own host (for an embedded guest, its process)."""
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     lab.secondary.hypervisor.name = hypervisor
     (survivor,) = lab.secondary.hypervisor.domains()
     if hypervisor == "xen":
@@ -223,7 +215,7 @@ def test_hello_while_domain_list_fails_is_answered_later(lab: SecondaryLab) -> N
     """A wrong refusal would pause the returning guest, which may be the only copy."""
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     hypervisor = lab.secondary.hypervisor
     hypervisor.started.clear()  # it was migrated back
     hypervisor.failing_listings = 3
@@ -240,11 +232,11 @@ def test_stop_with_unstartable_fenced_guest_delays_exit(
     hypervisor = lab.secondary.hypervisor
     hypervisor.start_error = start_error
     lab.engine().protect().close()
-    lab.secondary.wait_state(SecondaryState.FAILED)
+    lab.secondary.expire(SecondaryState.FAILED)
     lab.secondary.service.stop()
     failed = hypervisor.failed
     lives = lab.secondary._thread.is_alive
-    until(lambda: hypervisor.failed > failed + 1 or not lives(), "two more starts")
+    lab.secondary.expire_until(lambda: hypervisor.failed > failed + 1 or not lives(), "two more starts")
     (logged,) = [text for text in caplog.messages if "Exit is delayed: the old guest is stopped" in text]
     assert "epoch 1 is the only copy" in logged
     assert str(start_error) in logged
@@ -265,7 +257,7 @@ def test_missing_fence_is_reported_at_session_start(lab: SecondaryLab) -> None:
     assert "No fence is configured for 127.0.0.1. Add a [[fence]] table" in problem_text(domain["fence_problem"])
     assert problem_text(domain["fence_problem"]) in problem_text(domain["alarm"])
     engine.close()
-    assert "--fence-command" in problem_text(lab.secondary.wait_state(SecondaryState.FAILED)["reason"])
+    assert "--fence-command" in problem_text(lab.secondary.expire(SecondaryState.FAILED)["reason"])
     lab.engine(resume=True).wait(m.HelloAck)  # otherwise the secondary would not exit: it may have the only copy
 
 
@@ -273,7 +265,7 @@ def test_repeated_fence_failure_is_logged_once(lab: SecondaryLab, caplog: pytest
     caplog.set_level(logging.INFO)
     lab.secondary.fence.result = FenceResult(False, "it does not answer")
     lab.engine().protect().close()
-    until(lambda: lab.secondary.fence.calls.count("fence") >= 3, "two more tries")
+    lab.secondary.expire_until(lambda: lab.secondary.fence.calls.count("fence") >= 3, "two more tries")
     assert sum("fencing -> failed" in text for text in caplog.messages) == 1
     assert sum("failed -> fencing" in text for text in caplog.messages) == 0
     lab.secondary.fence.result = FenceResult(True, "it is off")
@@ -312,13 +304,13 @@ def test_fence_check_runs_at_session_start_and_each_minute(lab: SecondaryLab, tm
     until(lambda: "no route to its IPMI" in str(lab.secondary.service.not_ready()), "that it is not ready")
     failover_monitor = lab.secondary.service._drivers[INFO.uuid]._monitor
     until(
-        lambda: (failover_monitor.due_ns or 0) > time.monotonic_ns() + monitor.CHECK_INTERVAL_NS // 2,
+        lambda: (failover_monitor.due_ns or 0) > lab.secondary.clock() + monitor.CHECK_INTERVAL_NS // 2,
         "the next check in a minute",
     )
     lab.secondary.settle()
     ipmi.touch()
     assert lab.secondary.service.not_ready()
-    failover_monitor.due_ns = 0  # a minute later
+    lab.secondary.clock.advance(monitor.CHECK_INTERVAL_NS)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready again")
     lab.restart_secondary()
 
@@ -333,7 +325,7 @@ def test_fence_command_success_promotes_guest(lab: SecondaryLab) -> None:
     lab.secondary.settle()
     assert lab.secondary.domain()["fence_problem"] is None
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
 
 
 LOST = m.EngineLost(INFO.uuid, m.GuestCondition.RELEASED, "engine 4711 died")
@@ -361,36 +353,38 @@ def lost_engine(lab: SecondaryLab) -> SupervisorLink:
     return lab.supervisor()
 
 
-def keep_reporting(supervisor: SupervisorLink, seconds: float) -> None:
-    """Have the supervisor report the engine lost for this long."""
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        answered(supervisor, LOST, m.EngineLostAck)
-    answered(supervisor, LOST, m.EngineLostAck)  # the previous one may have been sent long before the end
+def keep_reporting(lab: SecondaryLab, supervisor: SupervisorLink) -> None:
+    """Have the supervisor report the engine lost, for longer than the timeouts that are ON_REQUEST."""
+
+    def reported() -> bool:
+        supervisor.send(LOST)
+        supervisor.receive()
+        return bool(lab.secondary.domain()["last_heartbeat_age_ns"] < MAX_LIVE_AGE_NS // 2)
+
+    for _ in range(0, 2 * ON_REQUEST_NS, MAX_LIVE_AGE_NS):
+        lab.secondary.clock.advance(MAX_LIVE_AGE_NS)
+        until(reported, "the supervisor's next report")
 
 
 def test_unreachable_engine_with_live_neighbour_does_not_get_host_fenced(lab: SecondaryLab) -> None:
     """The engine hangs, or its connection is dead. A fence command cannot distinguish the two."""
-    lab.restart_secondary(engine_restart_timeout=10**12, peer_timeout=LONG_PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=NEVER_NS)
     lab.secondary.fence.view = HostProbe(None, None, "it cannot be probed")
     other, engine = lab.engine(session=8, info=OTHER), lab.engine()
     other.protect()
     engine.protect()
     engine.close()
-    assert "engines of other guests there" in problem_text(
-        lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
-    )
+    assert "engines of other guests there" in problem_text(lab.secondary.expire(SecondaryState.ENGINE_LOST)["reason"])
     assert "fence" not in lab.secondary.fence.calls
     other.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
-    lab.secondary.wait_state(SecondaryState.ACTIVE, OTHER)
+    lab.secondary.expire(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE, OTHER)
 
 
 def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
     lab: SecondaryLab, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The supervisor keeps sending, so the peer timeout of this guest does not expire."""
-    lab.restart_secondary(peer_timeout=10**12)
     lab.engine(session=8, info=OTHER).protect()
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, STRANDED, m.EngineLostAck)
@@ -405,9 +399,7 @@ def beside(lab: SecondaryLab) -> Path:
     """
     fenced = lab.directory / "fenced"
     fence = ["/usr/bin/touch", str(fenced)]
-    lab.restart_secondary(
-        own_fence=True, fence_command=fence, engine_restart_timeout=10**12, peer_timeout=LONG_PEER_TIMEOUT_NS
-    )
+    lab.restart_secondary(own_fence=True, fence_command=fence, engine_restart_timeout=NEVER_NS)
     neighbour = replace(OTHER, host=replace(OTHER.host, pid=OTHER.host.pid + 1))
     other, engine = lab.engine(session=8, info=neighbour), lab.engine()
     other.protect()
@@ -417,16 +409,16 @@ def beside(lab: SecondaryLab) -> Path:
 
 
 def test_fence_command_with_live_neighbour_is_not_run(lab: SecondaryLab, beside: Path) -> None:
-    lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
+    lab.secondary.expire(SecondaryState.ENGINE_LOST)
     assert not beside.exists()
     lab.engines[0].close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     assert beside.exists()
 
 
 def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, beside: Path) -> None:
     assert f"`checkpointd failover {INFO.name} --force`" in problem_text(
-        lab.secondary.wait_state(SecondaryState.ENGINE_LOST)["reason"]
+        lab.secondary.expire(SecondaryState.ENGINE_LOST)["reason"]
     )
     until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
     lab.secondary.service.failover(INFO.uuid)
@@ -436,12 +428,11 @@ def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, 
 
 
 def test_supervisor_reports_running_guest_waits_indefinitely(lab: SecondaryLab) -> None:
-    lab.restart_secondary(peer_timeout=LONG_PEER_TIMEOUT_NS)
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         domain = lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
         assert "the guest is released; engine 4711 died" in problem_text(domain["reason"])
-        keep_reporting(supervisor, 1 + LONG_PEER_TIMEOUT_NS / 1e9)
+        keep_reporting(lab, supervisor)
         assert lab.secondary.domain()["state"] == SecondaryState.ENGINE_LOST
         lab.engine(session=8).protect(2)
         lab.secondary.wait_state(SecondaryState.STANDBY)
@@ -453,21 +444,21 @@ def test_supervisor_reports_running_guest_waits_indefinitely(lab: SecondaryLab) 
 
 
 def test_supervisor_timeout_fails_over(lab: SecondaryLab) -> None:
-    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS, peer_timeout=LONG_PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=NEVER_NS)
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     assert lab.secondary.fence.calls == ["probe", "fence"]
 
 
 def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
     """The engine is lost, the guest runs beyond the restart timeout, and then its host becomes unreachable."""
-    lab.restart_secondary(engine_restart_timeout=PEER_TIMEOUT_NS, peer_timeout=LONG_PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=ON_REQUEST_NS)
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
-        keep_reporting(supervisor, 1 + PEER_TIMEOUT_NS / 1e9)  # reported in whole seconds
-    assert "may have run there for" in problem_text(lab.secondary.wait_state(SecondaryState.FAILED)["reason"])
+        keep_reporting(lab, supervisor)
+    assert "may have run there for" in problem_text(lab.secondary.expire(SecondaryState.FAILED)["reason"])
     until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
@@ -482,9 +473,10 @@ def test_suspect_replica_is_reported_and_waits_for_override(
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
-    lab.secondary.wait_state(SecondaryState.FAILED)
+    lab.secondary.expire(SecondaryState.FAILED)
     machine = lab.secondary.service._drivers[INFO.uuid].machine
     lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the planted bug
+    until(lambda: machine.suspect, "the violation")
     lab.secondary.fence.result = FenceResult(True, "it is off")
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
     until(lambda: "these last events in the bug report" in caplog.text, "the trace")
@@ -497,7 +489,7 @@ def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypa
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
-    lab.secondary.wait_state(SecondaryState.FAILED)
+    lab.secondary.expire(SecondaryState.FAILED)
     service = lab.secondary.service
 
     def confirm_and_err() -> None:
@@ -525,7 +517,7 @@ def test_supervisor_after_failover_is_refused(lab: SecondaryLab) -> None:
 def test_supervisor_of_guest_migrated_back_is_not_refused(lab: SecondaryLab, restarted: bool) -> None:
     engine = lab.engine().protect()
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     if restarted:
         lab.restart_secondary()
     lab.secondary.hypervisor.started.clear()  # it was migrated back
@@ -544,7 +536,6 @@ def test_supervisor_of_guest_migrated_back_is_not_refused(lab: SecondaryLab, res
 
 def test_invalidate_from_supervisor_is_answered(lab: SecondaryLab) -> None:
     """The engine and its connection are gone."""
-    lab.restart_secondary(peer_timeout=LONG_PEER_TIMEOUT_NS)
     engine = lab.engine().protect()
     engine.close()
     with closing(lab.supervisor()) as supervisor:
@@ -559,7 +550,7 @@ def test_invalidate_from_supervisor_is_answered(lab: SecondaryLab) -> None:
 
 
 def test_guest_ended_after_engine_loss_is_invalidated(lab: SecondaryLab) -> None:
-    lab.restart_secondary(engine_restart_timeout=3600 * PEER_TIMEOUT_NS, peer_timeout=LONG_PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=NEVER_NS)
     lab.engine().protect().close()
     with closing(lab.supervisor()) as supervisor:
         answered(supervisor, m.End(EndReason.POWEROFF), m.Invalidated)
@@ -572,7 +563,7 @@ def test_invalidated_replica_is_never_promoted(lab: SecondaryLab, message: m.Inv
     assert engine.control.send(message)
     engine.wait(m.Invalidated)
     engine.close()
-    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
+    lab.secondary.outlast_timeout()
     assert lab.secondary.domain()["state"] == SecondaryState.INVALIDATED
     assert lab.secondary.fence.calls == []
     kept = sorted(path.name for path in (lab.directory / "keep").iterdir())

@@ -73,7 +73,9 @@ class Guest:
         until(lambda: self.secondary.domain()["state"] != "quarantined", "a new driver")
 
     def force(self) -> None:
-        until(lambda: self.secondary.domain()["confirmable"], "a failover that waits for the operator")
+        self.secondary.expire_until(
+            lambda: self.secondary.domain()["confirmable"], "a failover that waits for the operator"
+        )
         assert not self.secondary.hypervisor.started
         self.service.failover(INFO.uuid)
 
@@ -94,7 +96,6 @@ def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryLa
     recover_quickly(monkeypatch, NEVER_NS)
     (tmp_path / "xvda").write_bytes(bytes(SIZE))
     with lab_in(tmp_path) as lab:
-        lab.restart_secondary(peer_timeout=200_000_000)
         yield lab
 
 
@@ -161,7 +162,7 @@ def test_error_in_start_check_raises_the_alarm(guest: Guest, monkeypatch: pytest
 def test_kept_replica_counts_against_the_memory_of_the_host(guest: Guest) -> None:
     guest.plant("_fencer.probe")
     guest.engine.close()
-    guest.secondary.wait_state(SecondaryState.QUARANTINED)
+    guest.secondary.expire(SecondaryState.QUARANTINED)
     assert guest.service._other_replica_pages(None, OTHER) == GUEST.ram_pages + BYSTANDER.ram_pages
 
 
@@ -184,6 +185,7 @@ def test_error_at_each_step_of_failover_starts_the_last_epoch_once(
     guest.engine.wait(m.Committed, 2)
     fail_at_instruction(monkeypatch, step, executed=executed)
     guest.engine.close()
+    guest.secondary.expire(SecondaryState.QUARANTINED)
     guest.end_quarantine()
     if step is ev.ProbePeer or (step is ev.FencePeer and not executed):
         guest.force()
@@ -234,7 +236,7 @@ def test_kept_replica_makes_the_agent_wait_until_it_is_discarded(guest: Guest) -
 
     guest.plant("_fencer.probe")
     guest.engine.close()
-    guest.secondary.wait_state(SecondaryState.QUARANTINED)
+    guest.secondary.expire(SecondaryState.QUARANTINED)
     assert report() == ReplicaReport(state=ReplicaState.UNRESPONSIVE)
     until(discarded, "the discard")
     assert report() is None
@@ -243,7 +245,7 @@ def test_kept_replica_makes_the_agent_wait_until_it_is_discarded(guest: Guest) -
 def test_kept_replica_is_not_released_and_is_replaced_when_its_primary_returns(guest: Guest) -> None:
     guest.plant("_fencer.probe")
     guest.engine.close()
-    assert guest.secondary.wait_state(SecondaryState.QUARANTINED)["reason"]["code"] == "replica-quarantined"
+    assert guest.secondary.expire(SecondaryState.QUARANTINED)["reason"]["code"] == "replica-quarantined"
     with pytest.raises(OwnershipError, match="quarantined"):
         guest.service.release(INFO.uuid, "a boot from the disks", replica=False)
     guest.end_quarantine()
@@ -257,7 +259,7 @@ def test_fenced_primary_gets_no_reply_that_releases_its_output(
 ) -> None:
     fail_at_instruction(monkeypatch, step, executed=False)
     guest.engine.close()
-    guest.secondary.wait_state(SecondaryState.QUARANTINED)
+    guest.secondary.expire(SecondaryState.QUARANTINED)
     quarantine = guest.service._quarantined[INFO.uuid]
     until(lambda: quarantine._phase.name != "STOPPING", "the end of the jobs")
     handled: list[None] = []
@@ -304,6 +306,7 @@ def test_error_in_status_or_metrics_keeps_the_replica(guest: Guest, path: str, r
     guest.send_epoch()
     guest.engine.wait(m.Committed, 2)
     guest.engine.close()
+    guest.secondary.expire(SecondaryState.ACTIVE)
     guest.assert_started_once_from_epoch_2()
 
 

@@ -27,6 +27,7 @@ from checkpointd.wire import messages as m
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
 from tests.support import ROOT
+from tests.support.clock import SkippingClock, long_timeouts
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.xl import FakeDomains, install
 from tests.support.fakes.xl_guest import INFO, STATIC, UUID, tail
@@ -56,10 +57,10 @@ class Scene:
             self.context, self.keys, self.ports, session=session, static=STATIC, tail=tail(EPOCH), **more
         )
 
-    def disconnect(self, engine: ScriptedEngine) -> None:
-        """Close the engine, and let the peer timeout of its session start."""
-        engine.close()
-        (self.folder / f"closed-{engine.session}").touch()
+    def fail_over_and_die(self, secondary: subprocess.Popen[bytes]) -> None:
+        """Expire the heartbeat timeout, and wait until the secondary is killed at its failpoint."""
+        SkippingClock.of_process(self.folder, secondary.pid).expire(secondary.poll, "the failpoint")
+        assert secondary.returncode == -signal.SIGKILL
 
     def protect_and_die(self, point: str) -> None:
         """Replicate two epochs, disconnect the primary, and kill the secondary at the failpoint `point`."""
@@ -69,8 +70,8 @@ class Scene:
                 engine.protect(1)
                 engine.protect(EPOCH, fill=3)
             finally:
-                self.disconnect(engine)
-            assert secondary.wait(TIMEOUT) == -signal.SIGKILL
+                engine.close()
+            self.fail_over_and_die(secondary)
 
     @contextmanager
     def process(self, point: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -110,7 +111,8 @@ class Scene:
 def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
     scene = Scene(tmp_path)
-    yield scene
+    with long_timeouts():
+        yield scene
     scene.context.term()
 
 
@@ -133,7 +135,7 @@ def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
             until(lambda: (scene.xen.get(UUID) or {}).get("epochs"), "xl has not taken in an epoch")
             secondary.kill()
         finally:
-            scene.disconnect(engine)
+            engine.close()
     until(lambda: (scene.xen.get(UUID) or {}).get("name") == INFO.name, "xl has not finished it")
     assert scene.pauses == 1
     with scene.restarted():
@@ -144,7 +146,7 @@ def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
             assert back.control.send(m.Invalidate("stopped"))
             back.wait(m.Invalidated)
         finally:
-            scene.disconnect(back)
+            back.close()
 
 
 @pytest.mark.parametrize("point", ["secondary.fencing", "secondary.after-fence", "secondary.fence-recorded"])
@@ -170,7 +172,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
             assert back.control.send(m.Invalidate("stopped"))  # otherwise closing the engine would cause a failover
             back.wait(m.Invalidated)
         finally:
-            scene.disconnect(back)
+            back.close()
             assert scene.fences() == (point != "secondary.fencing")
     with scene.restarted() as secondary:
         assert secondary.service.status().domains == (), "it is over"
@@ -224,8 +226,8 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
             engine.send(engine.frames(EPOCH, {1: 3}, writes=written(0, 0, b"x" * 512, 2)))
             engine.wait(m.Committed, EPOCH)
         finally:
-            scene.disconnect(engine)
-        assert secondary.wait(TIMEOUT) == -signal.SIGKILL
+            engine.close()
+        scene.fail_over_and_die(secondary)
     runs = image or point == "xl.sealed"
     with scene.restarted() as restarted:
         domain = wait_alarm(restarted, SecondaryState.ACTIVE if runs else SecondaryState.FAILED)
@@ -304,4 +306,4 @@ def refused_as(scene: Scene, code: str) -> None:
         assert back.wait(m.Refused).code == code
         assert not any(isinstance(got, m.HelloAck) for got in back.got)
     finally:
-        scene.disconnect(back)
+        back.close()

@@ -175,7 +175,7 @@ class Pair:
 
     def fail_over(self, state: SecondaryState = SecondaryState.ACTIVE) -> dict[str, Any]:
         self.engine.control.close()
-        return self.secondary.wait_state(state)
+        return self.secondary.expire(state)
 
     def force(self) -> dict[str, Any]:
         until(lambda: self.secondary.domain()["confirmable"], "a failover that waits for the operator")
@@ -255,9 +255,11 @@ def test_internal_error_after_vouch_still_promotes_vm_with_its_writes(
     fail_at_instruction(monkeypatch, step, executed=executed)
     pair.engine.control.close()
     if step is ev.ProbePeer:
-        until(lambda: pair.secondary.domain()["confirmable"], "a failover that waits for the operator")
+        pair.secondary.expire_until(
+            lambda: pair.secondary.domain()["confirmable"], "a failover that waits for the operator"
+        )
         pair.secondary.service.failover(INFO.uuid)
-    assert pair.secondary.wait_state(SecondaryState.ACTIVE)["internal_error"]
+    assert pair.secondary.expire(SecondaryState.ACTIVE)["internal_error"]
     assert (pair.vm.calls.count("promote"), pair.disk, pair.checkpoint_started) == (1, b"confirmed", False)
 
 
@@ -282,7 +284,9 @@ def test_exit_keeps_vm_that_has_vouched_until_invalidation_or_promotion(pair: Pa
         assert pair.engine.control.send(m.Invalidate("the secondary exits"))
         pair.engine.wait(m.Invalidated)
     pair.engine.control.close()
-    until(lambda: not pair.secondary.service.status().domains and "close" in pair.vm.calls, "the exit")
+    pair.secondary.expire_until(
+        lambda: not pair.secondary.service.status().domains and "close" in pair.vm.calls, "the exit"
+    )
     expected = ("active", True, b"confirmed") if primary_lost else ("invalidated", False, b"")
     assert (states[-1], "promote" in pair.vm.calls, pair.disk) == expected
     assert not pair.checkpoint_started
@@ -447,7 +451,7 @@ def test_vm_stays_copy_to_promote_in_new_session_until_its_first_ack(pair: Pair)
     pair.vouch()
     old, pair.engine = pair.engine, pair.lab.engine(session=8, info=GUEST, static=STATIC, first_epoch=5)
     pair.engine.wait(m.HelloAck)
-    old.control.close()  # not earlier, because its peer timeout could expire before the new HELLO
+    old.control.close()
     assert pair.secondary.domain()["copy_to_promote"] == "secondary-vm"
     pair.fail_over()
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)

@@ -25,9 +25,10 @@ from checkpointd.util.errors import UnsupportedGuestError, UsageError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
+from tests.support.clock import NEVER_NS
 from tests.support.fakes.scripts import script
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, LONG_PEER_TIMEOUT_NS, OTHER, PEER_TIMEOUT_NS, SecondaryLab
+from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, SecondaryLab
 from tests.support.status import problem_text
 
 
@@ -198,15 +199,17 @@ def test_hello_other_hypervisor_is_refused(lab: SecondaryLab) -> None:
 )
 def test_restarted_guest_is_not_rolled_back_to_old_replica(lab: SecondaryLab, news: dict[str, Any]) -> None:
     """A reboot whose END was lost: the new domain's output is unbuffered, and the replica is of the old domain."""
-    lab.restart_secondary(engine_restart_timeout=60 * PEER_TIMEOUT_NS)
+    lab.restart_secondary(engine_restart_timeout=NEVER_NS)
     lab.secondary.fence.view = HostProbe(True, False, "no engine is attached")
     engine = lab.engine().protect()
     engine.close()
     again = lab.engine(session=8, info=replace(INFO, **news))
+    if "host" in news:  # until the old engine has timed out, the new domain could be a clone
+        lab.secondary.expire_until(lambda: any(isinstance(got, m.HelloAck) for got in list(again.got)), "the session")
     welcome = again.wait(m.HelloAck)
     assert (welcome.replica_epoch, welcome.has_image) == (None, False)
     again.close()
-    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
+    lab.secondary.outlast_timeout()
     assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
     assert "fence" not in lab.secondary.fence.calls
 
@@ -285,7 +288,7 @@ def test_sync_too_large_for_overlay_drops_replica_and_continues(lab: SecondaryLa
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
     assert lab.secondary.service.status().receive_buffer_used == 0
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     ((_, memory, _),) = lab.secondary.hypervisor.started
     assert [memory[pfn * 4096] for pfn in (0, 99, 100, 299, 300, 900)] == [5, 5, 6, 7, 0, 9]
 
@@ -327,9 +330,12 @@ def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, m
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     assert trying.wait(LIMIT_S)
     engine.close()
-    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > PEER_TIMEOUT_NS // 4, "its last message")
+    monkeypatch.setattr(lab.secondary.service._server, "_on_control", lambda *_: None)  # heartbeats in transit
     proceed.set()
-    until(
+    handled = threading.Event()
+    lab.secondary.service._drivers[INFO.uuid]._replica_jobs.submit(lambda: None, lambda _: handled.set())
+    assert handled.wait(LIMIT_S), "the part must be rejected before the heartbeat timeout"
+    lab.secondary.expire_until(
         lambda: lab.secondary.domain()["state"] in (SecondaryState.ACTIVE, SecondaryState.SYNCING),
         "what becomes of the replica",
     )
@@ -363,7 +369,7 @@ def test_replicas_exceeding_memory_are_refused_but_old_guest_by_term(lab: Second
     assert refused.code == "memory"
     assert f"replicas take {INFO.ram_pages} pages" in refused.text
     first.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     lab.engine(session=18, info=OTHER).protect()
     assert lab.engine(session=8).wait(m.Refused).code == "term", "its own is over"
 
@@ -376,7 +382,9 @@ def test_guest_limit_closes_obsolete_drivers(lab: SecondaryLab, monkeypatch: pyt
         assert guest.control.send(m.End(EndReason.POWEROFF))
         guest.wait(m.Invalidated)
         guest.close()
-        until(lambda info=info: lab.secondary.service._drivers[info.uuid].is_obsolete, "the timeout")  # type: ignore[misc]  # a lambda's default
+        lab.secondary.expire_until(
+            lambda info=info: lab.secondary.service._drivers[info.uuid].is_obsolete, "the timeout"
+        )  # type: ignore[misc]  # a lambda's default
     assert len(lab.secondary.service.status().domains) <= 2
 
 
@@ -402,7 +410,6 @@ def test_close_error_of_one_guest_still_closes_others(lab: SecondaryLab, monkeyp
 
 
 def test_bad_frame_suspends_only_its_session_and_keeps_replica(lab: SecondaryLab) -> None:
-    lab.restart_secondary(peer_timeout=LONG_PEER_TIMEOUT_NS)
     engine, other = lab.engine(), lab.engine(session=17, info=OTHER)
     engine.protect()
     other.protect()
@@ -429,7 +436,8 @@ def test_restarted_secondary_acks_nothing_of_old_session(lab: SecondaryLab) -> N
     back.wait(m.ResyncRequest)
     assert not any(isinstance(got, m.Ack) for got in back.got)
     back.close()
-    until(lambda: lab.secondary.domain()["last_heartbeat_age_ns"] > 2 * PEER_TIMEOUT_NS, "the timeout")
+    lab.secondary.outlast_timeout()
+    assert lab.secondary.domain()["state"] != SecondaryState.PROBING
     assert lab.secondary.fence.calls == []
 
 
@@ -438,7 +446,7 @@ def test_unexpected_error_in_strict_mode_ends_daemon(lab: SecondaryLab) -> None:
     lab.secondary.fence.probe = lambda timeout: 1 // 0  # type: ignore[method-assign,assignment,return-value]  # planted
     lab.engine().protect()
     lab.engines[0].close()
-    until(lambda: lab.secondary.failures, "the end of run()")
+    lab.secondary.expire_until(lambda: lab.secondary.failures, "the end of run()")
     (failure,) = lab.secondary.failures
     assert isinstance(failure, ZeroDivisionError)
     lab.secondary.failures.clear()

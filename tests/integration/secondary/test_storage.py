@@ -42,7 +42,6 @@ def volume(tmp_path: Path) -> Path:
 @pytest.fixture
 def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryLab]:
     monkeypatch.setattr(monitor, "INTERVAL_NS", 10_000_000)
-    monkeypatch.setattr(snapshot_freeze, "LEASE_NS", NEVER_NS)
     with lab_in(volume.parent) as lab:
         yield lab
 
@@ -115,7 +114,7 @@ def test_volume_changed_just_before_failover_fences_nothing(
     engine = protect(lab)
     CHANGES[change](volume)
     engine.close()
-    until(
+    lab.secondary.expire_until(
         lambda: "not fenced" in (reason := problem_text(lab.secondary.domain()["reason"])) and str(volume) in reason,
         "a refusal",
     )
@@ -130,7 +129,7 @@ def test_forced_failover_from_changed_volume_is_refused(
     engine = protect(lab)
     CHANGES[change](volume)
     engine.close()
-    until(lambda: str(volume) in problem_text(lab.secondary.domain()["reason"]), "a refusal")
+    lab.secondary.expire_until(lambda: str(volume) in problem_text(lab.secondary.domain()["reason"]), "a refusal")
     with pytest.raises(VolumeError, match=f"{volume}.*checkpointd discard {INFO.uuid}"):
         lab.secondary.service.failover(INFO.uuid)
 
@@ -144,7 +143,7 @@ def test_volume_replaced_after_fence_starts_only_once_it_is_back(
     original = volume.rename(f"{volume}.original")
     shutil.copy(original, volume)
     engine.close()
-    until(lambda: "was replaced" in problem_text(lab.secondary.domain()["reason"]), "a refusal")
+    lab.secondary.expire_until(lambda: "was replaced" in problem_text(lab.secondary.domain()["reason"]), "a refusal")
     assert not lab.secondary.hypervisor.started
     original.replace(volume)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
@@ -159,7 +158,7 @@ def test_volume_grown_during_session_keeps_the_replica(lab: SecondaryLab, volume
     await_echo(engine, lambda echo: echo.capacities == (2 * SIZE,))
     commit(engine, 3, written(0, 0, Y, 3))
     engine.close()
-    lab.secondary.wait_state(SecondaryState.ACTIVE)
+    lab.secondary.expire(SecondaryState.ACTIVE)
     assert volume.read_bytes()[:512] == Y
 
 
@@ -212,7 +211,9 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
         assert f"I/O to {volume} has hung" in problem_text(lab.secondary.domain()["not_ready"])
         commit(engine, 4, written(0, 512, Y, 4))
         engine.close()
-        until(lambda: "not fenced" in problem_text(lab.secondary.domain()["reason"]), "a postponed fence")
+        lab.secondary.expire_until(
+            lambda: "not fenced" in problem_text(lab.secondary.domain()["reason"]), "a postponed fence"
+        )
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert volume.read_bytes()[:1024] == 2 * Y
 
@@ -220,7 +221,7 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
 def test_storage_hangs_with_full_journal_releases_the_primary(
     lab: SecondaryLab, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lab.restart_secondary(disk_journal=MIB, peer_timeout=NEVER_NS // 10**4)
+    lab.restart_secondary(disk_journal=MIB)
     engine = protect(lab)
     with hanging(monkeypatch, volume):
         commit(engine, 3, written(0, 0, Y, 3))
@@ -269,15 +270,18 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
 ) -> None:
     lab.restart_secondary(disk_journal=MIB)
     engine = protect(lab)
-    if cause == "renew":
-        monkeypatch.setattr(snapshot_freeze, "LEASE_NS", 0)
+    if cause == "failover":  # the freeze has to outlast the heartbeat timeout
+        monkeypatch.setattr(snapshot_freeze, "LEASE_NS", NEVER_NS)
+        monkeypatch.setattr(snapshot_freeze, "MAX_TIMEOUT_NS", NEVER_NS)
     backup = Backup(lab, 1 if cause == "timeout" else snapshot_freeze.MAX_TIMEOUT_NS)
     commit(engine, 3, written(0, 0, Y * 1024, 3))
+    if cause == "renew":
+        lab.secondary.clock.advance(snapshot_freeze.LEASE_NS)
     if cause == "journal":
         commit(engine, 4, written(0, MIB, Y * 1024, 4))
     if cause == "failover":
         engine.close()
-        lab.secondary.wait_state(SecondaryState.ACTIVE)
+        lab.secondary.expire(SecondaryState.ACTIVE)
     until(lambda: volume.read_bytes()[:512] == Y, "epoch 3 on the volume")
     with pytest.raises(StateError, match=f"{cause}.*may be inconsistent"):
         backup.thaw()

@@ -17,6 +17,7 @@ from checkpointd.wire.messages import Ack, EngineLost, GuestCondition, Hello, He
 from checkpointd.wire.server import ReplicationServer, SendResult
 from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
+from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, INFO, LIMIT_S, MIB, SESSION, TERM, Rig, Secondary, descriptors, pages
 
@@ -108,15 +109,21 @@ def test_both_links_resume_after_cut(rig: Rig) -> None:
     until(lambda: rig.secondary.bulk[-1][1].sequence == 1, "a frame after the cut")
 
 
-@pytest.mark.slow
 def test_unresponsive_connection_is_replaced(rig: Rig) -> None:
-    """The connection stays open but delivers nothing, so it times out after 3 s."""
+    """The connection stays open but delivers nothing."""
     endpoint, control, _ = rig.proxied()
     link = rig.link(endpoint)
     link.hello(HELLO)
-    until(rig.secondary.beats, "heartbeats")
+    until(lambda: rig.rtts, "an answered heartbeat")
     control.freeze()
-    until(lambda: not link.connected, "the timeout")
+
+    def timed_out() -> bool:
+        """A reply that was in transit restarts the timeout."""
+        if rig.clock() - (link.last_received_ns or 0) < ON_REQUEST_NS:
+            rig.clock.jump()
+        return not link.connected
+
+    until(timed_out, "the timeout")
     control.heal()
     until(lambda: len(rig.secondary.hellos()) == 2, "HELLO on a new connection")
 

@@ -6,14 +6,11 @@ also records whether the secondary VM was the copy to promote at the kill, as ob
 
 from __future__ import annotations
 
-import functools
 import random
 import shutil
 import signal
 import threading
-from contextlib import ExitStack
 from dataclasses import dataclass
-from multiprocessing.util import Finalize
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.embedded import toolstack
@@ -37,12 +34,21 @@ from tests.support.chaos.kill_plans import (
     Victims,
     during_failover,
 )
-from tests.support.chaos.kills import ENGINE_RESTART, EpochScenario, FailoverScenario, Report, Scenario
+from tests.support.chaos.kills import (
+    ENGINE_RESTART,
+    EpochScenario,
+    FailoverScenario,
+    Report,
+    Scenario,
+    start_fork_server,
+)
+from tests.support.clock import NEVER
 from tests.support.oracles.kv_history import read_input_logs
 from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
-from tests.support.rigs.fork_server import forking, running
+from tests.support.rigs.daemon_clocks import clock_of, expire, reported
+from tests.support.rigs.fork_server import running
 from tests.support.rigs.host_processes import wait_exit
-from tests.support.rigs.installation import DOMID, NEVER, Installation, check_exit, reported, resume
+from tests.support.rigs.installation import DOMID, Installation, check_exit, resume
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -54,8 +60,6 @@ VM_ONLY: Victims = frozenset({VM})  # the primary's host fails later, once the g
 VM_AND_MACHINE: Victims = VM_ONLY | MACHINE  # the primary takes no checkpoint in between
 
 INTERVAL = "200ms"  # longer than a rollback on a busy machine
-# For the fork server. A fallback to Remus because the machine is busy would keep a run from its failpoint.
-NO_SLOW_FALLBACK = {"checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30}
 DIVERGING = 0.01  # share of the requests; a few divergences per second
 RANDOM_KILL_WITHIN = 0.4  # s after the first vouch, which covers a divergence or two
 
@@ -210,7 +214,9 @@ class _ColoScenario(Scenario):
     def expect_failover_without_vm(self) -> None:
         """Check the failover after the VM's death. If that was the copy to promote, the guest boots from its disks."""
         on, secondary = self.on, self.on.process_of(SECONDARY)
-        until(lambda: state_of(secondary.pid) == "T" or reported(secondary, "active"), "a decision")
+        clock_of(secondary).expire(
+            lambda: state_of(secondary.pid) == "T" or reported(secondary, "active"), "a decision"
+        )
         if state_of(secondary.pid) != "T":
             self.expect_failover()
             return
@@ -281,7 +287,7 @@ class _SteadyScenario(_ColoScenario, EpochScenario):
         if stopped and state_of(stopped) == "T":
             resume(stopped)
         if plan.victims == ENGINE and plan.returns:
-            on.process_of(SECONDARY).state("engine-lost", since=self._secondary_since)
+            expire(on.process_of(SECONDARY), "engine-lost", since=self._secondary_since)
             self.report.vm_was_copy = on.vm_is_copy()
         return known
 
@@ -297,14 +303,9 @@ class _PromotionScenario(_ColoScenario, FailoverScenario):
         self.kill(plan.trigger)
         if PRIMARY not in plan.trigger:
             self.report.violations += check_exit(on.process_of(PRIMARY), HostLostError.exit_code)
-
-        def stopped() -> int:
-            pid = on.new_host_pid() if plan.point.startswith("host.") else secondary.pid
-            return pid if state_of(pid) == "T" else 0
-
-        until(lambda: stopped() or reported(secondary, "active"), "the failpoint")
+        clock_of(secondary).expire(lambda: self.stopped_pid() or reported(secondary, "active"), "the failpoint")
         # On a busy machine a late checkpoint may have replaced the VM, or have emptied its overlay.
-        if not (pid := stopped()) or not on.vm_pid():
+        if not (pid := self.stopped_pid()) or not on.vm_pid():
             if pid:
                 resume(pid)
             self.expect_failover()
@@ -342,19 +343,12 @@ def run_plan(plan: Plan, directory: Path) -> ColoReport:
     return report
 
 
-@functools.cache
-def _start_fork_server() -> None:
-    stack = ExitStack()
-    stack.enter_context(forking(NO_SLOW_FALLBACK))
-    Finalize(None, stack.close, exitpriority=0)  # a worker runs no atexit handlers
-
-
 def run_numbered(base: Path, numbered: tuple[int, Plan]) -> ColoReport:
-    """Like kills.run_numbered(), with one fork server for each of the campaign's worker processes."""
+    """Like kills.run_numbered(), in COLO mode."""
     number, plan = numbered
     directory = base / str(number)
     directory.mkdir()
-    _start_fork_server()
+    start_fork_server()
     report = run_plan(plan, directory)
     if not report.violations:
         shutil.rmtree(directory)

@@ -11,10 +11,13 @@ set of processes, and resumes the stopped process if it survived. It then checks
 
 from __future__ import annotations
 
+import functools
 import random
 import shutil
 import threading
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from multiprocessing.util import Finalize
 from typing import TYPE_CHECKING
 
 from checkpointd.util.errors import HostLostError, NoSuchDomainError, RefusedError, SplitBrainError
@@ -43,15 +46,16 @@ from tests.support.chaos.kill_plans import (
     Plan,
     Victims,
 )
+from tests.support.clock import NEVER, TIMED_OUT_NS
 from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
+from tests.support.rigs.daemon_clocks import clock_of, expire, heartbeat_ages, reported
+from tests.support.rigs.fork_server import forking
 from tests.support.rigs.installation import (
     DOMID,
     FAILOVER_STATES,
-    NEVER,
-    PEER_TIMEOUT,
+    QUIET,
     Installation,
     check_exit,
-    reported,
     resume,
     wait_booted,
     wait_failover,
@@ -61,7 +65,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 ENGINE_RESTART = "300ms"  # the timeout for plans that do not restart the engine
-SETTLED = 1.2 * PEER_TIMEOUT  # s; by then a failover would have started
 RANDOM_KILL_WITHIN = 1.5  # s; random kills come within this time after the guest is protected
 MAX_KILL_DELAY = 0.03  # s between two kills of one set, in random order
 
@@ -162,7 +165,8 @@ class Scenario:
 
     def expect_lost(self) -> None:
         """Check that no guest runs or replies after both copies of its memory were lost, and that its disk boots."""
-        self.check(self.on.clients.no_replies_for(SETTLED), "a lost guest has replied")
+        self.on.outlast_timeout()
+        self.check(self.on.clients.no_replies_for(QUIET), "a lost guest has replied")
         self.check(not self.on.hosts(), f"a guest runs in {self.on.hosts()}")
         self.report.violations += self.on.clients.abort()
         if len(self.on.logs()) == 1:
@@ -278,19 +282,24 @@ class EpochScenario(Scenario):
         target = self.on.process_of(self.plan.target_role)
         match self.plan.target_role:
             case "primary":
-                self.on.process_of(SECONDARY).state("active", since=self._secondary_since)
+                expire(self.on.process_of(SECONDARY), "active", since=self._secondary_since)
                 resume(target.pid)
                 code = target.wait()
                 left = (HostLostError.exit_code, RefusedError.exit_code)
                 self.check(code in left, f"the resumed engine exited with {code}, not {left}")
                 self.expect_failover()
             case "secondary":
-                self.on.process_of(PRIMARY).state("disconnected", since=self._since)
+                expire(self.on.process_of(PRIMARY), "disconnected", since=self._since)
                 self.check(self.on.clients.no_replies_for(0.3), "output was released while the secondary was stopped")
+                since = self.on.process_of(PRIMARY).catch_up()
+                clock_of(target).jump()
                 resume(target.pid)
-                self.expect_protected(self.on.process_of(PRIMARY).catch_up())
+                self.expect_protected(since)
             case _:
-                self.check(self.on.clients.no_replies_for(SETTLED), "a stopped host has replied")
+                clock, rig = clock_of(self.on.process_of(SECONDARY)), self.on.rig
+                end_ns = clock() + TIMED_OUT_NS
+                clock.expire(lambda: clock() > end_ns, "heartbeats", lambda: [*heartbeat_ages(rig).values()])
+                self.check(self.on.clients.no_replies_for(QUIET), "a stopped host has replied")
                 resume(target.pid)
                 self.check(not reported(self.on.process_of(SECONDARY), *FAILOVER_STATES), "unexpected failover")
                 self.expect_running("primary")
@@ -302,7 +311,7 @@ class EpochScenario(Scenario):
         """Check that the guest keeps running, with its output blocked, until a new engine attaches."""
         has_replica = self.plan.phase is not Phase.INITIAL_SYNC
         if has_replica:
-            self.on.process_of(SECONDARY).state("engine-lost", since=self._secondary_since)
+            expire(self.on.process_of(SECONDARY), "engine-lost", since=self._secondary_since)
             view = self.on.guest_view()
             self.check(not view.engine and not view.paused, f"still attached or paused: {view}")
             self.check(view.buffering, "the engine's death has unblocked the output")
@@ -325,11 +334,9 @@ class FailoverScenario(Scenario):
         self.kill(plan.trigger)
         if PRIMARY not in plan.trigger:
             self.report.violations += check_exit(self.on.process_of(PRIMARY), HostLostError.exit_code)
-        if plan.point.startswith("host."):
-            stopped = self.on.wait_new_host_stopped()
-        else:
-            stopped = target.pid
-            assert wait_stopped(stopped), f"the secondary exited before the failpoint\n{target.tail()}"
+        clock_of(target).expire(lambda: self.stopped_pid() or target.ended(0), "the failpoint")
+        stopped = self.stopped_pid()
+        assert stopped, f"the secondary exited before the failpoint\n{target.tail()}"
         new_host = self.on.new_host_pid()
         self.kill(plan.victims)
         if NEW_HOST in plan.victims:
@@ -348,6 +355,11 @@ class FailoverScenario(Scenario):
             self.expect_lost()
         else:
             self.expect_failover()
+
+    def stopped_pid(self) -> int:
+        """Return the pid of the process that has stopped at the plan's failpoint; 0: it has not."""
+        pid = self.on.new_host_pid() if self.plan.point.startswith("host.") else self.on.process_of(SECONDARY).pid
+        return pid if state_of(pid) == "T" else 0
 
     def _race_with_engine(self) -> None:
         """Check the race with a restarted engine: either protection resumes, or the guest runs on the secondary."""
@@ -415,6 +427,14 @@ def stop_cleanly(on: Installation, name: str) -> list[str]:
     return [] if code == 0 else [f"{name} exited with {code} after SIGTERM\n{on.process_of(name).tail()}"]
 
 
+@functools.cache
+def start_fork_server() -> None:
+    """Start the fork server of a campaign's worker process, which gives the daemons their clocks."""
+    stack = ExitStack()
+    stack.enter_context(forking())
+    Finalize(None, stack.close, exitpriority=0)  # a worker runs no atexit handlers
+
+
 def run_numbered(base: Path, numbered: tuple[int, Plan]) -> Report:
     """Run a numbered plan in a separate directory, which is kept on failure. Defined here because the campaign's worker
     processes cannot import a test module.
@@ -422,6 +442,7 @@ def run_numbered(base: Path, numbered: tuple[int, Plan]) -> Report:
     number, plan = numbered
     directory = base / str(number)
     directory.mkdir()
+    start_fork_server()
     report = run_plan(plan, directory)
     if not report.violations:
         shutil.rmtree(directory)

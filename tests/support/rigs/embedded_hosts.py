@@ -16,7 +16,8 @@ from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from checkpointd.util.spawn import module_command
 from tests.support.processes import until, wait_exited
-from tests.support.rigs.installation import PEER_TIMEOUT_ENVIRONMENT, wait_booted
+from tests.support.rigs.daemon_clocks import ClockedRig
+from tests.support.rigs.installation import wait_booted
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -28,14 +29,13 @@ UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 _clients = itertools.count()  # the guest answers a repeated request of one client from its cache
 
 
-class Host(Rig):
+class Host(ClockedRig):
     """One of the two hosts. Its guest and its secondary share a namespace, as they share a hypervisor on Xen."""
 
     def __init__(self, directory: Path, namespace: str, keys: Path, address: str) -> None:
         """`keys`: the key directory of both hosts. `address`: the guest's address on either host."""
         directory.mkdir()
         super().__init__(directory)
-        self.environment |= PEER_TIMEOUT_ENVIRONMENT
         self.namespace, self.address = namespace, address
         (directory / "state/keys").symlink_to(keys)
         self.hypervisor = EmbeddedHypervisor(namespace, self.run_dir)
@@ -79,10 +79,8 @@ class Host(Rig):
     def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
         return self.guest_is_up(self.try_boot(*arguments, disk=disk))
 
-    def start_secondary(self, timeout: str = "1h") -> Daemon:
-        """Start the secondary. By default it never fails over because of a heartbeat timeout."""
-        timeouts = "--peer-timeout", timeout, "--engine-restart-timeout", "0s"
-        return self.secondary("--namespace", self.namespace, *timeouts).ready()
+    def start_secondary(self) -> Daemon:
+        return self.secondary("--namespace", self.namespace, "--engine-restart-timeout", "0s").ready()
 
     def primary_arguments(self, peer: Host) -> tuple[str, ...]:
         domid = self.hypervisor.find(uuid=UUID).domid
@@ -159,9 +157,9 @@ def two_hosts(directory: Path) -> Iterator[Hosts]:
         yield alpha, beta
 
 
-def protected(alpha: Host, beta: Host, *, timeout: str = "1h", disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
+def protected(alpha: Host, beta: Host, *, disk: str = "2MiB") -> tuple[Daemon, Daemon, Daemon]:
     """Return guest, primary and secondary."""
-    secondary, guest = beta.start_secondary(timeout), alpha.boot(disk=disk)
+    secondary, guest = beta.start_secondary(), alpha.boot(disk=disk)
     primary = alpha.protect(beta)
     if disk != "0B":
         alpha.write("old")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from checkpointd.block.superblock import DiskState, UndoState, journal_of, read_superblock
 from checkpointd.demo.proof import ProofResult, pair_logs, prove_guest, prove_image
-from checkpointd.demo.rig import Daemon, Rig
+from checkpointd.demo.rig import Daemon
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport
@@ -18,8 +18,10 @@ from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import with_environment
+from tests.support.clock import NEVER
 from tests.support.oracles.kv_history import Clients, read_input_logs, surviving_history, unexplained_replies
-from tests.support.processes import TIMEOUT, WaitTimeoutError, command_line, send_signal, state_of, until, wait_exited
+from tests.support.processes import TIMEOUT, WaitTimeoutError, command_line, send_signal, until, wait_exited
+from tests.support.rigs.daemon_clocks import ClockedRig, clock_of
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -30,10 +32,8 @@ if TYPE_CHECKING:
 DOMID = 4
 GUEST = ("--memory", "4MiB", "--disk", "4MiB")
 INTERVAL = "20ms"  # many epochs per second, so that the n-th hit of a failpoint comes soon
-PEER_TIMEOUT = 3  # s; a busy machine may deschedule a daemon, or the test that has stopped one, for 2 s
-PEER_TIMEOUT_ENVIRONMENT = {"CHECKPOINTD_PEER_TIMEOUT": f"{PEER_TIMEOUT}s"}  # applies to both daemons
-NEVER = "1h"  # an engine restart timeout that never expires within a test
 CLIENTS = 3
+QUIET = 0.6  # s in which no client may get a reply; a failover takes less on an idle machine
 GRACE = 10.0  # s for killed or orphaned processes to exit
 FAILOVER_STATES = ("fencing", "promoting", "active")  # the secondary's states during and after a failover
 
@@ -53,8 +53,7 @@ class Installation:
         self, directory: Path, *, seed: int, engine_restart_timeout: str = NEVER, diverging: float = 0.0
     ) -> None:
         """`diverging`: see KvLoad."""
-        self.rig = Rig(directory)
-        self.rig.environment |= PEER_TIMEOUT_ENVIRONMENT
+        self.rig = ClockedRig(directory)
         self._engine_restart = engine_restart_timeout
         self._keep = directory / "keep"
         self.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(self._keep)
@@ -115,10 +114,10 @@ class Installation:
                 return pid
         return 0
 
-    def wait_new_host_stopped(self) -> int:
-        """Poll until that process has stopped itself. It is not a child process, so waitid() cannot be used."""
-        until(lambda: state_of(self.new_host_pid()) == "T", "a stop of the guest's new host")
-        return self.new_host_pid()
+    def outlast_timeout(self) -> None:
+        """Advance a running secondary's clock beyond the heartbeat timeout. No primary may be connected."""
+        if not (secondary := self.process_of("secondary")).ended(0):
+            clock_of(secondary).advance()
 
     # ------------------------------------------------------------ inspection
 
@@ -217,14 +216,8 @@ def wait_booted(guest: Daemon) -> bool:
     return guest.process.poll() is None
 
 
-def reported(daemon: Daemon, *states: str, since: int = 0) -> bool:
-    """Return whether the daemon has reported one of these states so far."""
-    daemon.catch_up()
-    return any(word.split()[-1].removeprefix("STATUS=") in states for word in daemon.notifications[since:])
-
-
 def wait_failover(installation: Installation) -> FailoverEpochs | None:
-    """Wait until the secondary has failed over. Return None if it reports that it has no replica to promote."""
+    """Expire the heartbeat timeout, and wait for the failover. Return None if there is no replica to promote."""
     secondary = installation.process_of("secondary")
 
     def settled() -> bool:
@@ -234,7 +227,7 @@ def wait_failover(installation: Installation) -> FailoverEpochs | None:
         )
 
     try:
-        until(settled, "the secondary's decision")
+        clock_of(secondary).expire(settled, "the secondary's decision")
     except WaitTimeoutError as error:
         raise WaitTimeoutError(f"{error}: {installation.secondary_status()}\n{secondary.tail()}") from None
     status = installation.secondary_status()

@@ -52,7 +52,7 @@ from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.mirror_client import MirrorLink
 from checkpointd.wire.sockets import Endpoint, new_context
 from tests.support import DISK_JOURNAL
-from tests.support.clock import SkippingClock
+from tests.support.clock import EXPIRY_NS, ON_REQUEST_NS, OPTIONS, SkippingClock, long_timeouts
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
 from tests.support.rigs.published import SecondaryObserver
@@ -70,7 +70,6 @@ if TYPE_CHECKING:
 MS = 1_000_000  # ns
 LIMIT = 30.0  # s, for any wait; only a failure reaches it
 POLL = 0.002  # s
-PEER_TIMEOUT = 3000 * MS  # a busy machine may deschedule the thread that sends heartbeats for 2 s
 
 
 class Guest:
@@ -266,7 +265,7 @@ class Secondary:
             chosen = {
                 "control_port": 0,
                 "bulk_port": 0,
-                "peer_timeout": PEER_TIMEOUT,
+                "peer_timeout": ON_REQUEST_NS,
                 "engine_restart_timeout": 0,
                 "disk_journal": DISK_JOURNAL,
                 "metrics": ListenAddress("127.0.0.1", 0),
@@ -307,6 +306,16 @@ class Secondary:
 
     def state(self, guest: Guest) -> str:
         return self.status(guest).state
+
+    def expire(self, guest: Guest, *states: str) -> ReplicaStatus:
+        """Expire the heartbeat timeout of this guest, and of no other. Then continue as wait()."""
+        others = [driver._liveness for uuid, driver in self.service._drivers.items() if uuid != guest.info.uuid]
+        self.clock.expire(
+            lambda: self.state(guest) in states,
+            f"the secondary in {' or '.join(states)}",
+            lambda: [each.message_age_ns or 0 for each in others],
+        )
+        return self.wait(guest, *states)
 
     def alarm(self, guest: Guest) -> str:
         return str(self.status(guest).alarm or "")
@@ -393,8 +402,7 @@ class Engine:
                 "heartbeat": 20 * MS,
                 "checkpoint_buffer": 4 << 20,
                 "mapping_budget": 64 << 20,
-                "peer_timeout": PEER_TIMEOUT,
-                "max_output_delay": 0,  # a busy test machine must not invalidate the replica
+                **OPTIONS,
                 "metrics": ListenAddress("127.0.0.1", 0),
                 **options,
             }
@@ -421,7 +429,7 @@ class Engine:
             block = records.reserve_epochs(guest.info.uuid)
             self.gate = Gate(context, endpoint, own)
             self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(PrimaryState))
-            self.clock = SkippingClock()
+            self.clock = SkippingClock(step_ns=EXPIRY_NS)  # in one step, because a tick may wait for a stopped guest
             self.service = PrimaryService(
                 PrimaryOptions(
                     domid=guest.info.domid,
@@ -560,6 +568,13 @@ class Engine:
         self.thread.join()
         self._stack.close()
 
+    def stop_without_waiting(self) -> None:
+        """Stop, and expire the wait for the secondary's confirmation."""
+        self.gate.let_go()
+        self.service.stop()
+        self.clock.expire(lambda: self.thread.over, "the engine's exit")
+        self._stack.close()
+
 
 class Pair:
     """Guests, secondaries and engines in one directory. close() stops all of them."""
@@ -582,7 +597,7 @@ class Pair:
     def engine(self, guest: Guest, to: Secondary, *, via: tuple[int, int] | None = None, **options: Any) -> Engine:
         """`via`: the ports of proxies in front of the secondary."""
         made = Engine(self.directory, guest, via or to.ports, **options)
-        self._stack.callback(made.stop)
+        self._stack.callback(made.stop_without_waiting)  # a test may leave an unresponsive secondary
         return made
 
     def protected(
@@ -616,7 +631,7 @@ def _end(info: DomainInfo) -> None:
 @contextmanager
 def pair_in(directory: Path) -> Iterator[Pair]:
     """A Pair that fails the test if it leaves a thread, a descriptor or a process behind."""
-    with nothing_leaks():
+    with nothing_leaks(), long_timeouts():
         pair = Pair(directory)
         try:
             yield pair

@@ -40,7 +40,7 @@ from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support import DISK_JOURNAL
-from tests.support.clock import SkippingClock
+from tests.support.clock import ON_REQUEST_NS, TIMED_OUT_NS, SkippingClock, long_timeouts
 from tests.support.processes import until
 from tests.support.rigs.published import SecondaryObserver
 
@@ -54,8 +54,6 @@ if TYPE_CHECKING:
     from checkpointd.wire.sockets import Context
 
 LIMIT_S = 20.0  # for any wait
-PEER_TIMEOUT_NS = 1_000_000_000  # counts from the close of an engine; see stabilize_peer_timeout()
-LONG_PEER_TIMEOUT_NS = 4 * PEER_TIMEOUT_NS  # for a test that must send something between that close and the timeout
 NR_PFNS = 1024
 HOST = HostIdentity("boot", 1, 1)
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", NR_PFNS, NR_PFNS, "fake", HOST)
@@ -161,22 +159,6 @@ class FakeHypervisor:
         return Domain()
 
 
-def stabilize_peer_timeout(service: SecondaryService, is_open: Callable[[int | None], bool]) -> None:
-    """Make the peer timeout independent of scheduling. Call this before run().
-
-    It does not expire while the engine of a session `is_open`, however late its heartbeats are.
-    """
-
-    def tick() -> None:
-        now_ns = service._clock()
-        for driver in service._drivers.values():
-            if (detector := driver._liveness.detector) and is_open(driver.machine.session.number):
-                detector._credited_ns = now_ns
-        service._tick()
-
-    service._server._on_tick = tick
-
-
 class SecondaryRig:
     def __init__(
         self, directory: Path, context: Context, keys: KeyStore, is_open: Callable[[int | None], bool], **more: Any
@@ -193,7 +175,7 @@ class SecondaryRig:
             control_port=0,
             bulk_port=0,
             keep_images=directory / "keep",
-            **{"peer_timeout": PEER_TIMEOUT_NS, "engine_restart_timeout": 0, "disk_journal": DISK_JOURNAL, **more},
+            **{"peer_timeout": ON_REQUEST_NS, "engine_restart_timeout": 0, "disk_journal": DISK_JOURNAL, **more},
         )
         self.clock = SkippingClock()
         self.service = SecondaryService(
@@ -205,7 +187,7 @@ class SecondaryRig:
             metrics=self.metrics,
             make_fence=(lambda *_: self.fence) if played else None,
         )
-        stabilize_peer_timeout(self.service, is_open)
+        self._is_open = is_open
         self.ports = self.service.ports
         self._thread = threading.Thread(target=self._run)
         self._observer = SecondaryObserver(self.service, self._thread)
@@ -229,6 +211,26 @@ class SecondaryRig:
     def settle(self) -> None:
         """See SecondaryObserver.settle()."""
         self._observer.settle()
+
+    def expire(self, state: SecondaryState, info: DomainInfo = INFO) -> dict[str, Any]:
+        """Expire the heartbeat timeout of each closed engine, and continue as wait_state()."""
+        self.expire_until(lambda: self.domain(info)["state"] == state or self.failures, f"state {state}")
+        return self.wait_state(state, info)
+
+    def expire_until(self, condition: Callable[[], object], description: str) -> None:
+        """Expire the heartbeat timeout of each closed engine, and wait for the condition."""
+
+        def live_ages() -> list[int]:
+            drivers = [
+                each for each in self.service._drivers.copy().values() if self._is_open(each.machine.session.number)
+            ]
+            return [each._liveness.message_age_ns or 0 for each in drivers]
+
+        self.clock.expire(condition, description, live_ages)
+
+    def outlast_timeout(self) -> None:
+        """Expire the heartbeat timeout of the guest INFO, for a test which shows that this has no effect."""
+        self.expire_until(lambda: self.domain()["last_heartbeat_age_ns"] > TIMED_OUT_NS, "the heartbeat timeout")
 
     def close(self) -> None:
         """Exit as if by SIGKILL, because the scripted engines never invalidate their replicas."""
@@ -387,10 +389,11 @@ def lab_in(directory: Path) -> Iterator[SecondaryLab]:
     _start_collector_of_pyzmq()
     threads = set(threading.enumerate())
     descriptors = len(os.listdir("/proc/self/fd"))
-    lab = SecondaryLab(directory)
-    yield lab
-    failpoints.arm("")
-    lab.close()
+    with long_timeouts():
+        lab = SecondaryLab(directory)
+        yield lab
+        failpoints.arm("")
+        lab.close()
     assert not lab.secondary.failures
     assert set(threading.enumerate()) <= threads
     until(lambda: len(os.listdir("/proc/self/fd")) <= descriptors, "descriptors closed")

@@ -19,6 +19,7 @@ from checkpointd.util.proc import kill, start_time
 from checkpointd.wire.keys import KeyStore
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until, wait_stopped
+from tests.support.rigs.daemon_clocks import ClockedRig, expire
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,7 +32,7 @@ UUID = "6b0f5c1e-2d7a-4c58-8f43-0a9d3e7b1c22"
 NAME = "web"
 
 
-class Host(Rig):
+class Host(ClockedRig):
     """One host. Its directory's name is its namespace."""
 
     def __init__(self, directory: Path) -> None:
@@ -44,14 +45,13 @@ class Host(Rig):
         arguments = ("--listen", address, "--uuid", UUID, "--name", NAME, "--namespace", self.name, "--memory", "2MiB")
         self.guest_is_up(self.start("guest", "guest", *arguments, "--disk", f"{disk >> 20}MiB"))
 
-    def serve(self, faults: str = "", peer_timeout: str = "60s") -> Daemon:
-        """Start the secondary. By default it never times out, so only a handover can start the guest."""
-        timeouts = ("--peer-timeout", peer_timeout, "--engine-restart-timeout", "60s")
-        return self.secondary("--namespace", self.name, *timeouts, faults=faults)
+    def serve(self, faults: str = "") -> Daemon:
+        """Start the secondary."""
+        return self.secondary("--namespace", self.name, faults=faults)
 
     def protect(self, to: Host, *arguments: str, faults: str = "") -> Daemon:
         secondary = f"127.0.0.1:{to.ports['control']}:{to.ports['bulk']}"
-        options = ("--namespace", self.name, "--secondary", secondary, "--no-metrics", "--peer-timeout", "60s")
+        options = ("--namespace", self.name, "--secondary", secondary, "--no-metrics")
         return self.start("primary", "primary", "--uuid", UUID, *options, *arguments, faults=faults)
 
     def command(self, *arguments: str) -> tuple[int, str]:
@@ -130,7 +130,7 @@ def interrupt(directory: Path, point: str, victim: str) -> str:
         disk, stop = 2 << 20, f"{point}=stop"
         source.boot(address, disk)
         faults = [stop] * point.startswith("secondary") + [START_FAILS] * (point in RELINQUISH_POINTS)
-        secondary = target.serve(",".join(faults), peer_timeout="2s" if victim == SOURCE else "60s")
+        secondary = target.serve(",".join(faults))
         engine = source.protect(target, faults=stop * point.startswith("primary"))
         engine.state("protected")
         client.set("saved", "on disk")
@@ -153,6 +153,8 @@ def interrupt(directory: Path, point: str, victim: str) -> str:
         rebooted = victim == SOURCE and point in RELINQUISH_POINTS
         if victim in (SECONDARY, TARGET):
             target.serve().ready()
+        if victim == SOURCE and not rebooted:
+            expire(secondary, "active")
         if booted:
             target.boot(address, disk)
         if rebooted:

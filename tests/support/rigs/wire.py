@@ -13,6 +13,7 @@ import threading
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.wire.bulk_client import BulkLink
@@ -22,6 +23,7 @@ from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import FromSecondary, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused
 from checkpointd.wire.server import ReplicationServer
 from checkpointd.wire.sockets import CONTROL, Endpoint, Traffic, dealer, new_context
+from tests.support.clock import ON_REQUEST_NS, SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
 
 if TYPE_CHECKING:
@@ -219,6 +221,7 @@ class Rig:
         self.errors: list[FrameError] = []
         self.fatal: list[BaseException] = []
         self.rtts: list[int] = []
+        self.clock = SkippingClock()  # of the control links
 
     def link(self, endpoint: Endpoint | None = None, **other: Any) -> ControlLink:
         link = ControlLink(
@@ -230,6 +233,7 @@ class Rig:
             on_error=self.errors.append,
             on_fatal=self.fatal.append,
             on_rtt=self.rtts.append,
+            clock=self.clock,
         )
         self.stack.callback(link.close)
         link.start()
@@ -263,7 +267,7 @@ class Rig:
 @contextmanager
 def wire_rig(directory: Path) -> Iterator[Rig]:
     """Yield a rig with a running secondary. Fails if it leaks a resource."""
-    with nothing_leaks():
+    with nothing_leaks(), patch("checkpointd.wire.session.REPLY_TIMEOUT_NS", ON_REQUEST_NS):
         threads = set(threading.enumerate())
         with ExitStack() as stack:
             made = Rig(directory)

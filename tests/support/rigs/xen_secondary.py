@@ -1,12 +1,13 @@
 """A complete secondary for Xen guests on a fake host in a directory, which tests can kill and restart.
 
 As a program: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`. Images are kept on disk if
-FOLDER/images exists. The peer timeout of a session starts when FOLDER/closed-SESSION exists.
+FOLDER/images exists. FOLDER also has its SkippingClock.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -22,18 +23,17 @@ from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
 from checkpointd.hypervisor.xen.toolstack import migration_detect, permissions
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
+from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
-from tests.support.clock import SkippingClock
+from tests.support.clock import ON_REQUEST_NS, SkippingClock, long_timeouts
 from tests.support.fakes.xl import FakeDomains
-from tests.support.rigs.secondary import stabilize_peer_timeout
 from tests.support.timeouts import LONG
 
 if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import Hypervisor
 
-PEER_TIMEOUT_NS = 500_000_000
 # Long enough never to expire.
 PATIENT = XlTimeouts(LONG, LONG, LONG, LONG, LONG, LONG)
 
@@ -96,7 +96,7 @@ class CountingFence(Fence):
 class XenSecondary:
     """One run of the secondary."""
 
-    def __init__(self, folder: Path, control_port: int, bulk_port: int) -> None:
+    def __init__(self, folder: Path, control_port: int, bulk_port: int, clock: Clock = MONOTONIC) -> None:
         self.context = new_context()
         images = folder / "images"
         on_disk: dict[str, Any] = {}
@@ -107,21 +107,19 @@ class XenSecondary:
             run_dir=folder,
             control_port=control_port,
             bulk_port=bulk_port,
-            peer_timeout=PEER_TIMEOUT_NS,
+            peer_timeout=ON_REQUEST_NS,
             engine_restart_timeout=0,
             **on_disk,
         )
-        self.clock = SkippingClock()
         self.service = SecondaryService(
             options,
             cast("Hypervisor", FakeXen(folder)),
             context=self.context,
             keys=KeyStore(folder / "keys"),
-            clock=self.clock,
+            clock=clock,
             metrics=SecondaryMetrics(list(SecondaryState)),
             make_fence=lambda *_: CountingFence(folder),
         )
-        stabilize_peer_timeout(self.service, lambda session: not (folder / f"closed-{session}").exists())
 
     def close(self) -> None:
         """Call this after run() has returned."""
@@ -129,8 +127,10 @@ class XenSecondary:
 
 
 def main() -> None:
-    secondary = XenSecondary(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
-    secondary.service.run()
+    folder = Path(sys.argv[1])
+    clock = SkippingClock.of_process(folder, os.getpid())
+    with long_timeouts():
+        XenSecondary(folder, int(sys.argv[2]), int(sys.argv[3]), clock).service.run()
 
 
 if __name__ == "__main__":

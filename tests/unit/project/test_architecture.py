@@ -33,6 +33,12 @@ LAYERS = (
 )
 LAYER_OF = {package: number for number, layer in enumerate(LAYERS, 1) for package in layer.split()}
 BACKENDS = re.compile(r"checkpointd\.hypervisor\.(xen|embedded)\b")
+READS_SYSTEM_CLOCK = re.compile(r"\b(monotonic|perf_counter|clock_gettime|uptime)(_ns)?\b")
+# These create a daemon's clock, run outside its drivers, or only time their own blocking calls.
+MAY_READ_SYSTEM_CLOCK = {
+    *("primary.main", "primary.send.compressor", "primary.send.sender", "secondary.main"),
+    *("wire.bulk_client", "wire.one_shot_client", "wire.supervisor_client"),
+}
 STARTS_PYTHON = re.compile(r"""sys\.executable|multiprocessing|ProcessPoolExecutor|(?<!\w)python3?['"]""")
 
 
@@ -105,6 +111,13 @@ def test_modules_have_no_import_cycle() -> None:
 def test_role_is_independent_of_hypervisor_backends(role: str) -> None:
     assert {name for source in sources(role) for name in imported_modules(source) if BACKENDS.match(name)} == set()
     assert [source.name for source in sources(role) if re.search(r"""["'](xen|embedded)["']""", code(source))] == []
+
+
+def test_drivers_read_only_the_injected_clock() -> None:
+    """A test could not expire a timeout that is measured with another clock."""
+    drivers = [source for package in ("primary", "secondary", "wire") for source in sources(package)]
+    found = {module_name(source) for source in drivers if READS_SYSTEM_CLOCK.search(code(source))}
+    assert {name.removeprefix("checkpointd.") for name in found} == MAY_READ_SYSTEM_CLOCK
 
 
 def test_only_spawn_starts_an_interpreter() -> None:
