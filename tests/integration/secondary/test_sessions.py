@@ -382,9 +382,8 @@ def test_guest_limit_closes_obsolete_drivers(lab: SecondaryLab, monkeypatch: pyt
         assert guest.control.send(m.End(EndReason.POWEROFF))
         guest.wait(m.Invalidated)
         guest.close()
-        lab.secondary.expire_until(
-            lambda info=info: lab.secondary.service._drivers[info.uuid].is_obsolete, "the timeout"
-        )  # type: ignore[misc]  # a lambda's default
+        driver = lab.secondary.service._drivers[info.uuid]
+        lab.secondary.expire_until(lambda: driver.is_obsolete, "the timeout")  # noqa: B023 - called at once
     assert len(lab.secondary.service.status().domains) <= 2
 
 
