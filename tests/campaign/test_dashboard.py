@@ -79,7 +79,11 @@ def take_screenshot(prometheus: Prometheus) -> None:
     subprocess.run(["nice", "-n", "19", browser, *options, *drawn], check=True, timeout=120)
 
 
-@pytest.mark.parametrize("length", [SHORT, pytest.param(LONG, marks=pytest.mark.campaign)], ids=["short", "long"])
+@pytest.mark.parametrize(
+    "length",
+    [pytest.param(SHORT, marks=pytest.mark.slow), pytest.param(LONG, marks=pytest.mark.campaign)],
+    ids=["short", "long"],
+)
 def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(tmp_path: Path, length: Length) -> None:
     with ExitStack() as stack:
         hosts = stack.enter_context(TwoHosts(tmp_path, GUESTS, scrape=length.scrape))

@@ -55,7 +55,11 @@ class Sampler:
         )
 
 
-@pytest.mark.parametrize("epochs", [200, pytest.param(10_000, marks=pytest.mark.campaign)], ids=["short", "long"])
+@pytest.mark.parametrize(
+    "epochs",
+    [pytest.param(200, marks=pytest.mark.slow), pytest.param(10_000, marks=pytest.mark.campaign)],
+    ids=["short", "long"],
+)
 def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
     with executing(), Rig(tmp_path) as rig:
         rig.environment |= clock.environment(tmp_path)

@@ -30,8 +30,6 @@ METER = Path(__file__).parents[1] / "support" / "disk_meter"
 SAVES = 20  # before the failure, in different regions of a large disk
 SMALL = 64 << 20  # bytes
 
-pytestmark = pytest.mark.slow
-
 
 class Hosts:
     """Two hosts, the namespaces "primary" and "secondary", and one guest with a disk."""
@@ -140,6 +138,7 @@ def test_reverse_resync_after_one_percent_changed_reads_and_sends_at_most_three_
     assert 0 < traffic["sent"] <= 0.03 * size
 
 
+@pytest.mark.slow
 def test_reverse_resync_with_planted_loss_of_a_dirty_region_leaves_different_volumes(hosts: Hosts) -> None:
     """The test above runs the same steps without the bug."""
     hosts.fail_over(SMALL)
@@ -147,6 +146,7 @@ def test_reverse_resync_with_planted_loss_of_a_dirty_region_leaves_different_vol
     assert not hosts.volumes_are_equal()
 
 
+@pytest.mark.slow
 def test_reverse_resync_onto_a_volume_overwritten_after_the_crash_compares_all_regions(hosts: Hosts) -> None:
     hosts.fail_over(SMALL)
     with hosts.volume("primary").open("r+b") as volume:
@@ -157,6 +157,7 @@ def test_reverse_resync_onto_a_volume_overwritten_after_the_crash_compares_all_r
     assert hosts.volumes_are_equal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True], ids=["shutdown", "crash"])
 def test_resync_after_a_restart_of_guest_and_daemons_reads_only_changed_regions(hosts: Hosts, crash: bool) -> None:
     guest = hosts.boot(SMALL)

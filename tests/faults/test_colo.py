@@ -143,18 +143,19 @@ def test_frequent_divergences_cause_a_fallback_to_remus(
     assert colo.fail_over() == ""
 
 
-PLANS = [
+PLANS = [steady("secondary-vm.restored", MACHINE, 38)]
+SLOW_PLANS = [
     steady("primary.diverged", ENGINE, 38),  # the VM stays the copy to promote across a lost engine
     steady("secondary.after-vouch", VM_ONLY, 38),
     steady("secondary.after-vouch", VM_AND_MACHINE, 38),
-    steady("secondary-vm.restored", MACHINE, 38),
     during_failover("disk.merge-committed", GUEST, SECONDARY_ONLY, 38),
     during_failover("secondary.after-fence", MACHINE, VM_ONLY, 38),
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("plan", PLANS, ids=str)
+@pytest.mark.parametrize(
+    "plan", [*PLANS, *(pytest.param(plan, marks=pytest.mark.slow) for plan in SLOW_PLANS)], ids=str
+)
 def test_kill_in_colo_mode_violates_no_guarantee(plan: Plan, short_tmp_path: Path) -> None:
     report = run_plan(plan, short_tmp_path)
     assert not report.violations, "\n".join(report.violations)

@@ -6,12 +6,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from checkpointd.wire.keys import KeyStore
 from tests.support.rigs import stalled_router
 
 CUTS, KILLED = 400, 4
 
 
+@pytest.mark.slow
 def test_router_with_stalled_input_survives_cut_connections(tmp_path: Path) -> None:
     """With ZMTP heartbeats enabled, libzmq up to 4.3.5 aborts at the first cut (#3937): the heartbeat timer fires on a
     closed connection that still has input. That is why sockets.py disables them.

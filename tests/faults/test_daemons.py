@@ -141,6 +141,7 @@ def test_primary_sigterm_leaves_the_guest_running_unprotected(site: Site) -> Non
     assert site.client("after").set("key", "value").version == 1
 
 
+@pytest.mark.slow
 def test_secondary_clean_restart_does_not_block_output(site: Site) -> None:
     """Clients get replies while no secondary runs, and while the next one has no complete epoch."""
     primary, secondary = site.protect()
@@ -171,6 +172,7 @@ def test_secondary_sigterm_with_the_only_copy_fails_over_before_exit(site: Site)
     assert site.client("user").get("key").value == "kept"
 
 
+@pytest.mark.slow
 def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: Site) -> None:
     """One guest dies as the secondary gets SIGTERM. Fencing its host would also kill the other guest."""
     primary, secondary = site.protect()
@@ -199,6 +201,7 @@ def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: 
     assert states.index(f"STATUS={site.info.uuid} active") < states.index(f"STATUS={healthy} invalidated")
 
 
+@pytest.mark.slow
 def test_primary_sigterm_after_guest_death_keeps_the_replica(site: Site) -> None:
     """The engine gets SIGTERM before it detects the guest's death."""
     primary, secondary = site.protect()
@@ -234,6 +237,7 @@ def _accepts_standalone(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_standalone_without_engine_releases_output_only_after_secondary_loss(site: Site) -> None:
     standalone = "standalone", site.info.name, "--force"
     primary, secondary = site.protect()
@@ -252,6 +256,7 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
     assert site.client("after").set("key", "alone").version == 1
 
 
+@pytest.mark.slow
 def test_primary_with_another_secondary_is_refused_while_a_replica_may_exist(site: Site) -> None:
     primary, _ = site.protect()
     primary.kill()
@@ -260,6 +265,7 @@ def test_primary_with_another_secondary_is_refused_while_a_replica_may_exist(sit
     assert "may still have a replica" in elsewhere.tail()
 
 
+@pytest.mark.slow
 def test_primary_after_failover_accepts_any_secondary(site: Site) -> None:
     """The secondary that promoted the guest has no replica left."""
     primary, standby = site.protect()
@@ -270,6 +276,7 @@ def test_primary_after_failover_accepts_any_secondary(site: Site) -> None:
     site.rig.start("back", "primary", *argv).ready()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("verb", "code"), [("poweroff", 0), ("crash", 1), ("destroy", 0)])
 def test_guest_shutdown_causes_no_failover(site: Site, verb: str, code: int) -> None:
     primary, secondary = site.protect()
@@ -345,6 +352,7 @@ def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None
     until(lambda: site.view().buffering, "output buffering")
 
 
+@pytest.mark.slow
 def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> None:
     """A frozen secondary receives no heartbeats, which proves nothing about the primary. The session must continue."""
     primary, secondary = site.protect()
@@ -375,6 +383,7 @@ def test_second_primary_for_one_guest_is_refused(site: Site) -> None:
     assert status_of(site.rig, primary)["state"] == "protected"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", [("--memory", "16MiB", "--program", "dirty:4000@200")], indirect=True)
 def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -> None:
     secondary = site.rig.secondary(*QUICK).ready()
@@ -390,6 +399,7 @@ def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -
 # -------------------------------------------------------------------- failovers
 
 
+@pytest.mark.slow
 def test_heartbeat_timeout_expires_by_the_real_clock(site: Site) -> None:
     """The primary dies in its first full sync. If a busy machine causes an earlier timeout, the result is the same."""
     with patch.dict(site.rig.environment, {DIRECTORY_VARIABLE: ""}):
@@ -416,6 +426,7 @@ def test_frozen_primary_is_fenced(site: Site) -> None:
     assert prove_guest(site.rig.run_dir, DOMID).equal
 
 
+@pytest.mark.slow
 def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> None:
     """The guest returns to the old primary host as a new domain. Its engine starts with the old term, which must not be
     mistaken for a split brain.
@@ -455,6 +466,7 @@ def test_replica_on_disk_fails_over_and_kept_image_verifies(site: Site, tmp_path
     assert prove_guest(site.rig.run_dir, DOMID).equal
 
 
+@pytest.mark.slow
 def test_status_with_fencing_disabled_shows_a_warning(site: Site) -> None:
     _, secondary = site.protect(secondary=(*QUICK, "--unsafe-no-fencing"))
     shown = site.checkpointd("status")
@@ -465,6 +477,7 @@ def test_status_with_fencing_disabled_shows_a_warning(site: Site) -> None:
     assert secondary.process.poll() is None
 
 
+@pytest.mark.slow
 def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         metrics = "--metrics", f"127.0.0.1:{taken.getsockname()[1]}"
@@ -475,6 +488,7 @@ def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
         assert daemon.process.poll() is None
 
 
+@pytest.mark.slow
 def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path: Path) -> None:
     """This happens when one guest was started on this host, and the other was promoted."""
     with ClockedRig(tmp_path) as rig:
@@ -486,6 +500,7 @@ def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path:
         assert {send_command(entry, "status")["domain"] for entry in engines} == {"of-primary", "of-secondary"}
 
 
+@pytest.mark.slow
 def test_check_protected_guest_exits_with_zero(site: Site) -> None:
     site.rig.secondary()
     site.rig.primary(DOMID)

@@ -119,6 +119,7 @@ def junk(generator: random.Random) -> bytes:
     )
 
 
+@pytest.mark.slow
 def test_unauthenticated_peers_on_replication_ports_do_not_affect_protection(protected: Protected) -> None:
     """Some peers send garbage. Hundreds stay idle, and hold their connections as long as they can."""
     generator = random.Random(SEED)
@@ -141,6 +142,7 @@ def test_unauthenticated_peers_on_replication_ports_do_not_affect_protection(pro
     protected.assert_unaffected()
 
 
+@pytest.mark.slow
 def test_unauthenticated_peers_on_http_ports_do_not_affect_protection(protected: Protected) -> None:
     generator = random.Random(SEED + 1)
     urls = [url_of(protected.rig, daemon) for daemon in protected.daemons]

@@ -29,22 +29,25 @@ SEED = 41
 
 
 PLANS = [
+    steady("hv.output_close", ENGINE, SEED),
+    steady("secondary.mid-commit", MACHINE, SEED),
+    steady("disk.mid-apply", POWER, SEED),
+    during_failover("secondary.after-term", MACHINE, SECONDARY_ONLY, SEED),
+]
+SLOW_PLANS = [
     # the pause. Until the first frame is sent, the secondary sees the same after any loss of the whole machine
     steady("hv.suspend", MACHINE, SEED),
     steady("hv.harvest", ENGINE, SEED, returns=False),
     steady("hv.context", GUEST, SEED),
-    steady("hv.output_close", ENGINE, SEED),
     # transmission and output release
     steady("send.frame", MACHINE, SEED),
     steady("primary.before-release", DAEMONS, SEED),
     # on the secondary
     steady("secondary.before-ack", GUEST, SEED),
-    steady("secondary.mid-commit", MACHINE, SEED),
     steady("secondary.after-commit", SECONDARY_ONLY, SEED),
     steady("disk.journalled", SECONDARY_ONLY, SEED),
     # both hosts lose power, and only the disks survive
     steady("disk.admitted", POWER, SEED),
-    steady("disk.mid-apply", POWER, SEED),
     # in the guest's host
     steady("host.input-logged", MACHINE, SEED),
     steady("disk.recorded", MACHINE, SEED),
@@ -60,15 +63,15 @@ PLANS = [
     # during the failover
     during_failover("secondary.before-fence", ENGINE, SECONDARY_ONLY, SEED),
     during_failover("secondary.before-fence", ENGINE, STALL, SEED, returns=True),
-    during_failover("secondary.after-term", MACHINE, SECONDARY_ONLY, SEED),
     during_failover("disk.after-open", MACHINE, SECONDARY_ONLY, SEED),
     during_failover("secondary.before-start", MACHINE, frozenset({NEW_HOST}), SEED),
     during_failover("host.before-bind", GUEST, SECONDARY_ONLY, SEED),
 ]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("plan", PLANS, ids=str)
+@pytest.mark.parametrize(
+    "plan", [*PLANS, *(pytest.param(plan, marks=pytest.mark.slow) for plan in SLOW_PLANS)], ids=str
+)
 def test_kill_at_failpoint_violates_no_guarantee(plan: Plan, short_tmp_path: Path) -> None:
     report = run_plan(plan, short_tmp_path)
     assert not report.violations, "\n".join(report.violations)
@@ -86,6 +89,7 @@ def test_history_oracle_detects_unexplained_replies() -> None:
     assert unexplained_replies([Reply(b"a 2", 3)], surviving_history([first])) == []
 
 
+@pytest.mark.slow
 def test_steady_plan_whose_failpoint_is_hit_in_the_full_sync_uses_a_later_hit(short_tmp_path: Path) -> None:
     report = run_plan(Plan(1, Phase.STEADY, STALL, "hv.p2m_changes", 1), short_tmp_path)
     assert report.violations == []

@@ -80,6 +80,7 @@ def test_dropped_output_raises_one_alarm_per_burst(
     assert status.output_buffered_bytes == 900
 
 
+@pytest.mark.slow
 def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = pair.engine(pair.guest(), pair.secondary(), interval=10_000 * MS)
     engine.wait("protected")
@@ -135,6 +136,7 @@ def test_hypervisor_call_failing_once_loses_no_dirty_pages(pair: Pair, point: st
     assert not secondary.alarm(guest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
 def test_hypervisor_call_always_failing_loses_no_dirty_pages(pair: Pair, point: str) -> None:
     """The guest keeps running with blocked output. The next engine brings the replica up to date."""
@@ -288,6 +290,7 @@ def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
     assert secondary.replica(guest).equal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", [{"max_overhead": 0.2}, {"added_latency": 400 * MS}])
 def test_adaptive_interval_converges_to_its_target(pair: Pair, target: dict[str, Any]) -> None:
     """The interval starts at 100 ms. It falls until pauses take 20% of the time, or rises to the allowed latency."""

@@ -9,6 +9,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import UnsupportedGuestError
@@ -108,6 +110,7 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair)
     assert secondary.status(guest).committed_epoch is None, "the replica must be invalid before the request is released"
 
 
+@pytest.mark.slow
 def test_restarted_engine_on_a_slow_link_releases_output_before_its_resync(tmp_path: Path) -> None:
     """On a slow link, a new engine needs a minute to receive the digests of the secondary's pages."""
     with nothing_leaks(), ClockedRig(tmp_path) as rig, closing(Proxy(rig.ports["bulk"])) as link:

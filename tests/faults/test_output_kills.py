@@ -30,8 +30,6 @@ VIF = "vif1.0"
 INTERVAL = 0.001  # s between two frames
 ROUNDS = int(os.environ.get("CHECKPOINTD_CAMPAIGN_EACH", "2"))
 
-pytestmark = pytest.mark.slow
-
 
 class Traffic:
     """A guest that sends numbered frames continuously, and a client that records which of them arrive."""
@@ -135,6 +133,7 @@ def scenario(net: Network, tmp_path: Path) -> Iterator[Scenario]:
             traffic.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["output.recorded", "output.tap", "output.redirected"])
 def test_engine_killed_during_setup_leaves_output_unplugged(scenario: Scenario, point: str) -> None:
     for _ in range(ROUNDS):
@@ -205,6 +204,7 @@ def released(rig: Rig) -> bool:
     return any(message.guest is GuestCondition.RELEASED for message in received(rig, EngineLost))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["output.unplug-recorded", "output.passing", "output.cleared", "output.closed"])
 def test_interrupted_unplug_is_completed_by_supervisor(scenario: Scenario, point: str) -> None:
     """The secondary has invalidated its replica, and the engine unplugs the output."""

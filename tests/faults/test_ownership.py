@@ -55,6 +55,7 @@ def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> 
 # -------------------------------------------------------------------- ancestry
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["failover", "switchover", "failover with buffered output"])
 def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_writes(hosts: Hosts, then: str) -> None:
     alpha, beta = hosts
@@ -78,6 +79,7 @@ def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_w
     until(lambda: alpha.has(NEWER), "the resync")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attempt", ["stop", "stop+fail"])
 def test_replica_is_not_started_after_a_boot_during_its_promotion(hosts: Hosts, attempt: str) -> None:
     """Its memory is older than the volumes. This applies to the attempt in progress, and to a retry."""
@@ -116,6 +118,7 @@ def diverge(alpha: Host, beta: Host) -> Daemon:
     return secondary
 
 
+@pytest.mark.slow
 def test_volume_replaced_under_running_guest_is_reported_and_not_booted(hosts: Hosts) -> None:
     alpha, beta = hosts
     guest, primary, _ = protected(alpha, beta)
@@ -159,6 +162,7 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
+@pytest.mark.slow
 def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) -> None:
     alpha, beta = hosts
     running = protected(alpha, beta)
@@ -181,6 +185,7 @@ def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
     alpha.protect(beta)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accident", ["lost", "restored"])
 @pytest.mark.parametrize("where", ["alpha", "beta", "both"])
 def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, where: str, accident: str) -> None:
@@ -202,6 +207,7 @@ def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, wh
     assert_split_brain(alpha, beta, NEWER)
 
 
+@pytest.mark.slow
 def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     alpha, beta = hosts
     alpha.shut_down(alpha.boot())
@@ -212,6 +218,7 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     assert_refused(alpha.try_boot(), "lost, restored or copied")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disk", ["2MiB", "0B"], ids=["disk", "diskless"])
 def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_path: Path) -> None:
     """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
@@ -261,6 +268,7 @@ def test_secondary_does_not_boot_its_replica(hosts: Hosts) -> None:
     assert_refused(beta.try_boot(*elsewhere), "the disks here may be stale")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restore", [os.replace, shutil.copyfile], ids=["replaced", "in-place"])
 def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Path], object]) -> None:
     alpha, beta = hosts
@@ -275,6 +283,7 @@ def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Pa
     assert_split_brain(alpha, beta, "current")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restored", [False, True], ids=["untouched", "restored"])
 def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts, *, restored: bool) -> None:
     """The guest has written only to dirty regions since the backup, so no sample differs."""
@@ -312,6 +321,7 @@ def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
     return secondary
 
 
+@pytest.mark.slow
 def test_reboot_without_primary_waits_until_the_replica_is_dropped(hosts: Hosts) -> None:
     alpha, beta = hosts
     reboot_without_primary(alpha, beta).kill()
@@ -333,6 +343,7 @@ def protect_onto_foreign_file(alpha: Host, beta: Host) -> None:
     assert_split_brain(alpha, beta, "another guest's data")
 
 
+@pytest.mark.slow
 def test_foreign_file_is_overwritten_only_after_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
     protect_onto_foreign_file(alpha, beta)
@@ -369,6 +380,7 @@ PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", PLANTED)
 def test_planted_bug_is_caught(hosts: Hosts, bug: str) -> None:
     """The tests above run the same scenarios without the bug."""

@@ -59,6 +59,7 @@ class StaleMappings:
         return int(original(domain, bitmap, mode))
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_mapping_cache_without_invalidation_is_detected(pair: Pair, planted: bool) -> None:
     """A page that is ballooned out and in again gets a new frame, but a stale mapping shows the old one."""
@@ -99,6 +100,7 @@ def _dirty_pages(guest: Guest) -> list[int]:
 # -------------------------------------------------------------------- the delta cache
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, planted: bool) -> None:
     """The digest of the staged data detects it before the commit. The part is then resent uncompressed."""
@@ -127,6 +129,7 @@ def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, plante
 # -------------------------------------------------------------------- arenas
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The native call refuses an arena whose epoch is not acknowledged."""
@@ -156,6 +159,7 @@ def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monke
     assert_detected(secondary.replica(guest).difference, planted)
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bool) -> None:
     """Two epochs are staged into the same memory, bypassing the native check. The staged digest detects it."""
@@ -185,6 +189,7 @@ def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bo
 # -------------------------------------------------------------------- dirty bits
 
 
+@pytest.mark.slow
 @planted_or_not
 @pytest.mark.parametrize("audit_pages", [0, 64], ids=["oracle", "audit"])
 def test_dirty_pages_dropped_after_a_failed_send_are_detected(
@@ -220,6 +225,7 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
     assert_detected(secondary.alarm(guest) or secondary.replica(guest).difference, planted)
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_dirty_pages_dropped_with_a_lost_session_are_detected(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch
@@ -411,6 +417,7 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
     assert_detected(found, planted)
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     """The secondary commits the memory of each epoch, but keeps the device state of the first."""

@@ -43,6 +43,7 @@ def wait_writes(guest: Guest) -> None:
     until(lambda: guest.step >= end, "the guest's writes")
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: bool) -> None:
     """The guest writes in between, so the epoch's memory records writes that are missing from its disk."""
@@ -97,6 +98,7 @@ def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, m
     assert_detected(secondary.replica(guest).difference, planted)
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -139,6 +141,7 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     assert_detected(f"blocks {wrong} are not of step {step}" if wrong else "", planted)
 
 
+@pytest.mark.slow
 @planted_or_not
 def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The link stalls until the write log overflows, and the resync does not fit the journal. The secondary must

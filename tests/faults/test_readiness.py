@@ -45,6 +45,7 @@ def check_readiness_follows(
     until(lambda: secondary.service.not_ready() == [], "readiness after the repair")
 
 
+@pytest.mark.slow
 def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, python: Path) -> None:
     guest, secondary = protected(pair)
     away = python.with_name("away")

@@ -8,6 +8,8 @@ import signal
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from checkpointd.demo.ports import free_port
 from checkpointd.demo.rig import Daemon, Rig
 from checkpointd.hypervisor.base import DomainInfo
@@ -38,6 +40,7 @@ def guest_on(host: Rig, namespace: str) -> DomainInfo:
     return EmbeddedHypervisor(namespace, host.run_dir).find(domid=DOMID)
 
 
+@pytest.mark.slow
 def test_repeated_failovers_lose_no_acknowledged_write(tmp_path: Path) -> None:
     KeyStore(tmp_path / "keys").own()
     for name in ("a", "b"):

@@ -89,6 +89,7 @@ def guest(pair: Pair) -> Guest:
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_copy", [True, False], ids=["initial sync", "resync"])
 @pytest.mark.parametrize("lost", ["secondary", "engine", "link"])
 def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(

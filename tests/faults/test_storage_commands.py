@@ -91,6 +91,7 @@ def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_sessi
     until(lambda: (now := site.status()).get("state") == "protected" and now["since"] > since, "a new session")
 
 
+@pytest.mark.slow
 def test_embedded_guest_booted_with_larger_disk_grows_both_files(site: Site) -> None:
     site.guest.process.terminate()
     site.guest.process.wait()

@@ -19,8 +19,6 @@ from tests.support.rigs.switchover import ENGINE, NAME, START_FAILS, TARGET, int
 METER = Path(__file__).parents[1] / "support" / "disk_meter"
 DISK = 64 << 20  # bytes
 
-pytestmark = pytest.mark.slow
-
 
 def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regions(tmp_path: Path) -> None:
     meter = tmp_path / "meter"
@@ -65,6 +63,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
         assert max(read[1:]) <= (2 * FINGERPRINT_REGIONS + 8) * REGION_BYTES, read  # the fingerprint is read twice
 
 
+@pytest.mark.slow
 def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its_protection(tmp_path: Path) -> None:
     with two_hosts(tmp_path) as (source, target, address, client):
         source.boot(address, 2 << 20)
@@ -81,6 +80,7 @@ def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its
         assert target.record.generations == source.record.generations, "the promotion has left no generation"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "restart", [pytest.param(False, marks=pytest.mark.campaign), True], ids=["without a primary", "with a new primary"]
 )
@@ -109,6 +109,7 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
         assert source.record.handed_over == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("point", "victim", "owner"),
     [("primary.handover-stored", ENGINE, "beta"), ("secondary.after-term", TARGET, "alpha")],

@@ -37,6 +37,7 @@ def terminal(command: str) -> str:
     return f"{command} >/dev/null 2>&1 &"
 
 
+@pytest.mark.slow
 def test_tutorial_with_two_failovers_prints_documented_output(tmp_path: Path) -> None:
     unshare = UNSHARE + AS_USER * (os.geteuid() != 0)
     if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:

@@ -126,6 +126,7 @@ def wait_alarm(secondary: XenSecondary, state: SecondaryState) -> dict[str, Any]
     return domain()
 
 
+@pytest.mark.slow
 def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
     """xl gives the paused domain the guest's name once its pipe closes. The next secondary still accepts the guest."""
     with scene.process("none") as secondary:
@@ -149,6 +150,7 @@ def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
             back.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["secondary.fencing", "secondary.after-fence", "secondary.fence-recorded"])
 def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
@@ -190,6 +192,7 @@ def test_crash_with_uncertain_epoch_is_reported_and_guest_does_not_run(scene: Sc
         assert scene.fences() == 1
 
 
+@pytest.mark.slow
 def test_crash_with_image_on_disk_rebuilds_guest(scene: Scene) -> None:
     """The prepared domain is destroyed, because only the image is certain to have the last acked epoch."""
     (scene.folder / "images").mkdir()
@@ -211,6 +214,7 @@ def test_crash_with_image_on_disk_rebuilds_guest(scene: Scene) -> None:
 DISK = bytes(1 << 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["disk.before-open", "disk.after-open", "xl.sealed"])
 @pytest.mark.parametrize("image", [True, False])
 def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: str, image: bool) -> None:
@@ -238,6 +242,7 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
             assert domain["disks"]["epoch"] == EPOCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["xl.incoming-removed", "xl.after-release", "secondary.after-start"])
 def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -> None:
     """The guest has run here, and has since ended or migrated. Rebuilding it from the image might duplicate it."""
@@ -253,6 +258,7 @@ def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -
         assert secondary.service.not_ready()
 
 
+@pytest.mark.slow
 def test_crash_after_start_guest_found_removes_image(scene: Scene) -> None:
     (scene.folder / "images").mkdir()
     scene.protect_and_die("xl.after-release")
@@ -290,6 +296,7 @@ def test_crash_with_complete_epoch_next_process_runs_guest(scene: Scene, point: 
     assert scene.pauses == 0
 
 
+@pytest.mark.slow
 def test_two_crashes_third_process_completes_failover(scene: Scene) -> None:
     scene.protect_and_die("xl.sealed")
     with scene.process("xl.incoming-removed") as secondary:

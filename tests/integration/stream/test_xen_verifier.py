@@ -24,6 +24,8 @@ from checkpointd.stream.verify import Shape, VerifyReport, verify
 from tests.fuzz import fuzz_stream as fuzz
 from tests.support import ROOT
 
+pytestmark = pytest.mark.slow
+
 UNPACKED = ROOT / ".state" / "xen-utils"
 MUTANTS = 1000
 
@@ -218,7 +220,6 @@ def compare(xen: XenVerifier, folder: Path, count: int) -> tuple[list[str], int]
     return missed, both
 
 
-@pytest.mark.slow
 def test_verifier_rejects_what_xen_rejects(xen: XenVerifier, tmp_path: Path) -> None:
     missed, both = compare(xen, tmp_path, MUTANTS)
     assert not missed

@@ -61,6 +61,7 @@ def probe_from(where: str, side: Side, host: Any) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", FROM)
 def test_live_process_is_not_gone_from_any_namespace(primary: Side, where: str) -> None:
     info = primary.guest(domid=4)

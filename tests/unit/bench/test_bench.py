@@ -105,6 +105,7 @@ def test_plain_copies_copy_the_requested_pages() -> None:
 EXPENSIVE = (*CLUSTER_NAMES, "colo", "compression", "full_sync", "many_guests", "protected_pause", "slowdown")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.campaign] * (name in EXPENSIVE)) for name in NAMES]
 )

@@ -35,6 +35,7 @@ def started(directory: Path, streams: str, *command: str) -> subprocess.Complete
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("argv", PRINTING, ids=" ".join)
 def test_full_standard_output_is_reported(tmp_path: Path, argv: list[str]) -> None:
     done = started(tmp_path, ">/dev/full", *module_command("checkpointd.cli.main", *argv))
@@ -74,6 +75,7 @@ def test_closed_stream_descriptor_is_not_reused(tmp_path: Path, streams: str) ->
 FULL = "import os, resource as r, sys; r.setrlimit(r.RLIMIT_FSIZE, (0, 0)); os.execv(sys.argv[1], sys.argv[1:])"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("used", [False, True], ids=["new", "used before"])
 @pytest.mark.parametrize("command", ["keys", "secondary", "guest"])
 def test_full_state_or_run_directory_is_reported(tmp_path: Path, command: str, used: bool) -> None:

@@ -204,6 +204,7 @@ def test_module_with_changed_sources_is_refused(tmp_path: Path) -> None:
     native.check_up_to_date("checkpointd._native", compiled, tmp_path)  # no sources: nothing to compare
 
 
+@pytest.mark.slow
 def test_c_sources_compile_without_warnings(tmp_path: Path) -> None:
     compiler = sysconfig.get_config_var("CC").split()[0]
     for source in sorted(CSRC.glob("*.c")):

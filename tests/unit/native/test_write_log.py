@@ -145,6 +145,7 @@ PLANTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("planted", PLANTED)
 def test_stress_log_has_every_completed_write_at_each_checkpoint(tmp_path: Path, planted: str) -> None:
     """tests/support/stress/write_log_stress.c runs a guest, an engine, and a writer that is killed and stopped."""

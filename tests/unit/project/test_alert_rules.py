@@ -341,6 +341,7 @@ def promtool(*arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_alerts_in_scenario_fire_exactly_as_expected(name: str, tmp_path: Path) -> None:
     file = tmp_path / "test.yml"

@@ -161,6 +161,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
                 send_signal(pid)
 
 
+@pytest.mark.slow
 def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
     site.manage()
     for old, new in ((site.a, site.b), (site.b, site.c), (site.c, site.a)):

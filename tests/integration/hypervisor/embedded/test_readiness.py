@@ -46,6 +46,7 @@ def test_port_in_use_is_reported_unless_the_guest_shares_this_network(tmp_path: 
     assert not list((tmp_path / "embedded" / "secondary").iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["os.link", "fcntl.flock", "socket.socket.listen"])
 def test_host_that_fails_a_step_of_the_start_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str

@@ -59,7 +59,6 @@ PLANTED = 200  # the most scenarios until a planted bug is found; the rarest sho
 # ---------------------------------------------------------------- power cuts
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("errors", [0.0, 0.05])
 def test_power_cut_leaves_complete_epoch_or_inconsistent_state(errors: float) -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
@@ -111,6 +110,7 @@ def test_planted_missing_sync_is_found(skip_sync: str) -> None:
     assert any(is_found(seed, skip_sync) for seed in range(PLANTED))
 
 
+@pytest.mark.slow
 def test_planted_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "is_intact", lambda *_: True)
 
