@@ -78,6 +78,7 @@ def sockets_kept_open(pid: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("unmapping", [False, True])
+@pytest.mark.expiring("hypervisor.embedded.domain.ALIVE_TIMEOUT", after=0.05)
 def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping: bool) -> None:
     guest, secondary, engine = pair.protected()
     deliver_invalidation_instantly(engine, secondary, guest)

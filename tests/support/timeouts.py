@@ -64,7 +64,6 @@ LENGTHENED = {
     "primary.disk.checksums": ("CLOSE_TIMEOUT",),
     "primary.main": ("DESTROY_TIMEOUT", "RECREATE_TIMEOUT"),
     "primary.send.sender": ("SEND_TIMEOUT",),
-    "primary.service": ("FLUSH_TIMEOUT",),
     "secondary.disk.monitor": ("FENCE_TIMEOUT",),
     "secondary.disk.snapshot_freeze": ("START_TIMEOUT",),
     "secondary.guest.fencer": ("PROBE_TIMEOUT",),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -30,11 +31,14 @@ from checkpointd.preflight.gather import gather
 from checkpointd.preflight.local_checks import exit_code, run_checks
 from checkpointd.preflight.result import CheckResult, Verdict
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
+from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.keys import KeyStore
+from checkpointd.wire.one_shot_client import RequestConnection
+from tests.support.processes import until
 from tests.support.rigs.pair import Guest, Pair, Secondary
 from tests.support.timeouts import LONG
 
-TIMEOUT = 4.0  # s to connect; a busy machine may delay a thread for seconds
+SHORT = 0.1  # s; for a wait that must time out
 
 
 @pytest.fixture
@@ -173,10 +177,14 @@ def test_start_gate_query_reports_replica_and_running_guest(pair: Pair, guest: G
     assert objection() == RefusalCode.RUNNING
 
 
-def test_unreachable_port_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
+def test_unreachable_port_is_refused(
+    pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect = BulkLink.connect
+    monkeypatch.setattr(BulkLink, "connect", lambda link, _: connect(link, SHORT))
     control, bulk = secondary.ports
     for ports in ((free_port(), bulk), (control, free_port())):
-        results = check(pair, ports, timeout=TIMEOUT if ports[0] == control else 1.0)
+        results = check(pair, ports, timeout=LONG if ports[0] == control else SHORT)
         assert set(refused(results)) == {"ports"}
         assert exit_code(results) == WireError.exit_code
         result = refused(results)["ports"]
@@ -189,8 +197,22 @@ def test_unreachable_port_is_refused(pair: Pair, guest: Guest, secondary: Second
 def test_secondary_replies_again_after_a_failed_check(
     pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    failing: list[threading.Thread] = []
+    request = RequestConnection.request
+
+    def answer(*_: object, **__: object) -> None:
+        failing.append(threading.current_thread())
+        raise ZeroDivisionError
+
+    def request_until_failure(connection: RequestConnection, message: Any, reply: Any, _: float) -> Any:
+        try:
+            return request(connection, message, reply, SHORT)
+        finally:
+            until(lambda: failing and not failing[0].is_alive(), "the end of the failed check")
+
     with monkeypatch.context() as broken:
-        broken.setattr("checkpointd.secondary.preflight.answer", lambda *_, **__: 1 // 0)
+        broken.setattr("checkpointd.secondary.preflight.answer", answer)
+        broken.setattr(RequestConnection, "request", request_until_failure)
         failed = check(pair, secondary.ports)
     assert exit_code(failed) == WireError.exit_code
     assert exit_code(check(pair, secondary.ports)) == 0
