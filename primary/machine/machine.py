@@ -397,6 +397,7 @@ class PrimaryMachine:
         elif not event.same_process:
             self._new_session(problems.PEER_RESTARTED if had_session else problems.WAITING_FOR_PEER)
         elif self._invalidation is not None:  # the next tick repeats the request
+            self._in_flight.reset_timers(self._now)  # or an overdue ack would end the connection before that
             self._enter(PrimaryState.INVALIDATING, problems.invalidating(self._invalidation.request.reason))
         else:
             self._resume_session()
