@@ -14,8 +14,10 @@ import pytest
 
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from tests.support import ROOT
+from tests.support.clock import IN_REAL_TIME
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.processes import until
+from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.prometheus import DEPLOY, Prometheus
 from tests.support.rigs.two_hosts import TwoHosts
 
@@ -84,7 +86,12 @@ def take_screenshot(prometheus: Prometheus) -> None:
     [pytest.param(SHORT, marks=pytest.mark.slow), pytest.param(LONG, marks=pytest.mark.campaign)],
     ids=["short", "long"],
 )
-def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(tmp_path: Path, length: Length) -> None:
+def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(
+    tmp_path: Path, length: Length, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if length is SHORT:
+        use_skipping_clocks(tmp_path, monkeypatch)
+        monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)  # skipped time would raise CheckpointdSlowFailover
     with ExitStack() as stack:
         hosts = stack.enter_context(TwoHosts(tmp_path, GUESTS, scrape=length.scrape))
         prometheus = hosts.prometheus

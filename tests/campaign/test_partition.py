@@ -18,6 +18,7 @@ import pytest
 
 from tests.support import ROOT, timeouts
 from tests.support.chaos.operators.machines import unsupported_reason
+from tests.support.clock import IN_REAL_TIME
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.rigs.bmc import missing_program
 
@@ -38,7 +39,7 @@ def _require_namespaces() -> None:
         pytest.skip(reason)
 
 
-def run(directory: Path, scenario: str, times: int, delay: float) -> list[dict[str, Any]]:
+def run(directory: Path, scenario: str, times: int, delay: float, *options: str) -> list[dict[str, Any]]:
     """Run a scenario several times in new namespaces, and check each result."""
     done = subprocess.run(
         [
@@ -49,6 +50,7 @@ def run(directory: Path, scenario: str, times: int, delay: float) -> list[dict[s
             scenario,
             f"--times={times}",
             f"--delay={delay}",
+            *options,
         ],
         env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
         capture_output=True,
@@ -82,7 +84,7 @@ def check(scenario: str, result: dict[str, Any]) -> None:
 def test_partition_leaves_one_host_that_serves_the_guest(
     tmp_path_factory: pytest.TempPathFactory, scenario: str, delay: float
 ) -> None:
-    (result,) = run(tmp_path_factory.mktemp("s"), scenario, 1, delay)
+    (result,) = run(tmp_path_factory.mktemp("s"), scenario, 1, delay, f"--peer-timeout={IN_REAL_TIME}")
     assert result["home"] == "a"
 
 

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 # The two values for a failure timeout, as an option and in ns.
 ON_REQUEST, ON_REQUEST_NS = "5m", 300 * 10**9  # expires by SkippingClock.expire()
 NEVER, NEVER_NS = "1h", 3600 * 10**9  # the maximum of most options; outlasts one call of expire()
+# For the few tests whose daemons have the real clock. A busy machine has delayed a heartbeat by up to 2 s.
+IN_REAL_TIME = "10s"
 
 STEP_NS = ON_REQUEST_NS // SLACK_DIVISOR // 2  # per tick; twice as much would count as a stall of the daemon itself
 TIMED_OUT_NS = ON_REQUEST_NS + STEP_NS  # once a message is older than this, a tick has acted on its timeout

@@ -9,23 +9,29 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.daemon import control, registry
 from checkpointd.demo import scenario
 from checkpointd.demo.rig import Daemon
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.spawn import module_command
+from tests.support import timeouts
+from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
 from tests.support.processes import until
+from tests.support.rigs.cluster_clocks import use_skipping_clocks
 
 LIMIT = 60.0  # s; clients would retry for half an hour if they were not stopped
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An overloaded machine must not look like a lost host."""
-    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", "4s")
-    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+def skipping_clocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_skipping_clocks(tmp_path, monkeypatch)
 
 
 @pytest.fixture
@@ -75,15 +81,55 @@ def test_demo_interrupted_exits_and_cleans_up(short: Path, number: signal.Signal
     )  # a prepared guest process exits without a signal
 
 
-@pytest.mark.slow
-def test_cluster_demo_moves_the_guest_twice_and_loses_nothing(short: Path) -> None:
-    command = [sys.executable, "-m", "checkpointd.cli.main", "demo", "--cluster", "--json", "--work-dir", str(short)]
-    done = subprocess.run([*command, "--memory", "8MiB"], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    result = json.loads(done.stdout.splitlines()[-1])
+def daemons(directory: Path, role: str) -> list[registry.DaemonEntry]:
+    """Return the daemons of all hosts of the demo in `directory`."""
+    run_dirs = [*directory.glob("*/run"), *directory.glob("*/*/run")]
+    return [entry for run_dir in run_dirs for entry in registry.running(run_dir) if entry.role == role]
+
+
+def time_out(secondary: registry.DaemonEntry) -> None:
+    def has_no_standby() -> bool:
+        return all(each["state"] != "standby" for each in control.send_command(secondary, "status")["domains"])
+
+    clock = SkippingClock.of_process(Path(os.environ[DIRECTORY_VARIABLE]), secondary.pid)
+    clock.expire(has_no_standby, "the heartbeat timeout")
+
+
+def run_demo(directory: Path, failure: str, *options: str) -> Any:
+    """Run a demo, and expire the heartbeat timeout after it has printed `failure`. Check and return its result."""
+    command = module_command("checkpointd.cli.main", "demo", "--json", "--memory=8MiB", f"--work-dir={directory}")
+    lines = []
+    with subprocess.Popen([*command, *options], stdout=subprocess.PIPE, text=True) as demo:
+        try:
+            for line in demo.stdout or ():
+                lines.append(line)
+                if failure in line:
+                    until(lambda: not daemons(directory, "primary"), "the failure")
+                    for secondary in daemons(directory, "secondary"):
+                        with suppress(CheckpointdError):  # it is on the failed host
+                            time_out(secondary)
+            assert demo.wait(LIMIT) == 0, "".join(lines)
+        finally:
+            demo.terminate()
+    result = json.loads(lines[-1])
     assert (result["ok"], result["violations"], result["memory_difference"]) == (True, [], "")
+    assert list(directory.iterdir()) == []
+    return result
+
+
+@pytest.mark.slow
+def test_demo_fails_over_and_loses_nothing(short: Path) -> None:
+    assert run_demo(short, "Killed the guest's host", "--interval=20ms")["answered"] > 0
+    until(lambda: not users_of(short), "the end of all that it started")
+
+
+@pytest.mark.slow
+def test_cluster_demo_moves_the_guest_twice_and_loses_nothing(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Requests to the failed host and to its etcd member must time out.
+    monkeypatch.setenv(timeouts.VARIABLE, timeouts.PRODUCT)
+    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+    result = run_demo(short, "alpha loses power", "--cluster")
     assert result["hosts"] in (["alpha", "beta", "alpha"], ["alpha", "gamma", "alpha"])
-    assert list(short.iterdir()) == []
     assert users_of(short) == []
 
 
@@ -98,13 +144,7 @@ def test_demo_ctrl_c_that_reaches_the_guest_first_is_reported_as_an_interrupt(mo
 
 @pytest.mark.slow
 def test_colo_demo_promotes_the_secondary_vm_and_loses_nothing(short: Path) -> None:
-    command = [sys.executable, "-m", "checkpointd.cli.main", "demo", "--colo", "--json", "--work-dir", str(short)]
-    options = ("--memory", "8MiB", "--interval", "250ms")  # on a busy machine, COLO would fall back at 100 ms
-    done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    result = json.loads(done.stdout.splitlines()[-1])
-    assert (result["ok"], result["violations"], result["memory_difference"]) == (True, [], "")
+    result = run_demo(short, "Killed the guest's host", "--colo", "--interval=250ms")
     assert result["divergences"]["payload"] > 0
     assert result["promoted_copy"] == "secondary-vm" or result["checkpoint_in_transit"]
-    assert list(short.iterdir()) == []
     until(lambda: not users_of(short), "the end of all that it started")

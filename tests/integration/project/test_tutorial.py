@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, clock
 
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
-LIMIT = 120.0  # s; the tutorial takes about 15 s
+LIMIT = 600.0  # s; the tutorial takes about 30 s, most of it for two heartbeat timeouts
 UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
 AS_USER = ["--user", "--map-root-user"]
 # SIOCSIFFLAGS, IFF_UP: `ip link set lo up` without iproute2.
@@ -55,7 +55,7 @@ def test_tutorial_with_two_failovers_prints_documented_output(tmp_path: Path) ->
         if lines is commands:
             script += [terminal(again), PROTECTED]
     own = {"CHECKPOINTD_STATE_DIR": str(tmp_path / "state"), "CHECKPOINTD_RUN_DIR": str(tmp_path / "run")}
-    own["CHECKPOINTD_PEER_TIMEOUT"] = "4s"  # an overloaded machine must not look like a lost host
+    own |= clock.environment(tmp_path) | {"CHECKPOINTD_PEER_TIMEOUT": clock.IN_REAL_TIME}
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
         [*unshare, "bash", "-c", "\n".join(script)],

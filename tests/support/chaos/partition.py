@@ -40,10 +40,11 @@ class PartitionedPair(Deployment):
     Each host has its own BMC, so that nothing but the delay prevents a double fence.
     """
 
-    def __init__(self, directory: Path, seed: int, delay: float) -> None:
-        """`delay`: --fence-delay in seconds."""
+    def __init__(self, directory: Path, seed: int, delay: float, peer_timeout: str) -> None:
+        """`delay`: --fence-delay in seconds. `peer_timeout`: that option of both daemons; "": its default."""
         self.rng = random.Random(seed)
         self._delay = delay
+        self._timeout = ["--peer-timeout", peer_timeout] if peer_timeout else []
         self._config = directory / "checkpointd.toml"
         super().__init__(directory, 1, seed, log_line)
         self._bmcs = {name: Bmc(directory / f"bmc-{name}", manual=True, address="0.0.0.0") for name in HOSTS}
@@ -58,10 +59,11 @@ class PartitionedPair(Deployment):
 
     def engine_arguments(self, guest: Guest, process: GuestProcess) -> list[str]:
         fence = ("--config", str(self._config), "--on-peer-loss", "fence", "--fence-delay", f"{self._delay:g}s")
-        return [*super().engine_arguments(guest, process), *fence]
+        return [*super().engine_arguments(guest, process), *fence, *self._timeout]
 
     def secondary_arguments(self, machine: Machine) -> list[str]:
-        return ["secondary", "--config", str(self._config), "--listen", machine.link, "--namespace", NAMESPACE]
+        place = ("--listen", machine.link, "--namespace", NAMESPACE)
+        return ["secondary", "--config", str(self._config), *place, *self._timeout]
 
     def run(self, scenario: str) -> dict[str, Any]:
         """Run one scenario, and return its result."""
@@ -123,11 +125,12 @@ def main() -> int:
     parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
     parser.add_argument("scenario", choices=SCENARIOS)
     parser.add_argument("--delay", type=float, default=10.0, help="--fence-delay in seconds")
+    parser.add_argument("--peer-timeout", default="")
     parser.add_argument("--times", type=int, default=1)
     parser.add_argument("--seed", type=int, default=1)
     options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
-    with forking(), PartitionedPair(options.directory, options.seed, options.delay) as hosts:
+    with forking(), PartitionedPair(options.directory, options.seed, options.delay, options.peer_timeout) as hosts:
         results = [hosts.run(options.scenario) for _ in range(options.times)]
         violations = hosts.violations
     violations += [text for machine in hosts.machines for text in machine.tracebacks()]
