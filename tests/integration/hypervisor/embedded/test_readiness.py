@@ -31,6 +31,7 @@ def check(directory: Path, address: str, host: HostIdentity = ELSEWHERE) -> Prob
 
 @pytest.mark.parametrize("address", ["203.0.113.77:47004", "[2001:db8::1]:47004"])
 @pytest.mark.parametrize("same_machine", [False, True])
+@pytest.mark.expiring("hypervisor.embedded.incoming.BIND_CHECK_TIMEOUT", after=0)
 def test_address_missing_on_this_host_is_reported(tmp_path: Path, address: str, same_machine: bool) -> None:
     assert address.rpartition(":")[0] in str(check(tmp_path, address, identify() if same_machine else ELSEWHERE))
 
