@@ -78,7 +78,7 @@ def sockets_kept_open(pid: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("unmapping", [False, True])
-@pytest.mark.expiring("hypervisor.embedded.domain.ALIVE_TIMEOUT", after=0.05)
+@pytest.mark.expiring("hypervisor.embedded.domain.ALIVE_TIMEOUT", "hypervisor.embedded.domain.MAP_TIMEOUT")
 def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping: bool) -> None:
     guest, secondary, engine = pair.protected()
     deliver_invalidation_instantly(engine, secondary, guest)
@@ -86,6 +86,7 @@ def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping
     assert blocked.wait(LIMIT)
     with sockets_kept_open(guest.process.pid) if unmapping else nullcontext():
         guest.kill()
+        vars(engine.domain)["_connection"].settimeout(0.05)  # no request to the host is answered any more
         engine.service.stop()
         unblock.set()
         engine.wait("stopping", "stopped")
