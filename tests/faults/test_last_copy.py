@@ -86,7 +86,6 @@ def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping
     assert blocked.wait(LIMIT)
     with sockets_kept_open(guest.process.pid) if unmapping else nullcontext():
         guest.kill()
-        vars(engine.domain)["_connection"].settimeout(0.05)  # no request to the host is answered any more
         engine.service.stop()
         unblock.set()
         engine.wait("stopping", "stopped")

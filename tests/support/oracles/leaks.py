@@ -14,7 +14,7 @@ from pathlib import Path
 import zmq
 
 # s; libzmq's threads and sockets exit shortly after they are closed. Only a leak waits this long.
-TIMEOUT = 10.0
+TIMEOUT = 60.0
 
 
 @dataclass(frozen=True, slots=True)

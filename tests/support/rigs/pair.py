@@ -68,7 +68,7 @@ if TYPE_CHECKING:
     from checkpointd.wire.frames import BytesLike, Header
 
 MS = 1_000_000  # ns
-LIMIT = 30.0  # s, for any wait; only a failure reaches it
+LIMIT = 60.0  # s, for any wait; only a failure reaches it
 POLL = 0.002  # s
 
 

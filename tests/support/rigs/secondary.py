@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
     from checkpointd.wire.sockets import Context
 
-LIMIT_S = 20.0  # for any wait
+LIMIT_S = 60.0  # for any wait
 NR_PFNS = 1024
 HOST = HostIdentity("boot", 1, 1)
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", NR_PFNS, NR_PFNS, "fake", HOST)

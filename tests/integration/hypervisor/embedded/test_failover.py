@@ -305,13 +305,15 @@ def test_probe_reports_later_engine_as_another(primary: Side) -> None:
 
 
 @pytest.mark.expiring("hypervisor.embedded.fence.FIRST_REPLY_TIMEOUT", after=0.05)
-def test_fence_stopped_host_kills_it(primary: Side) -> None:
+def test_fence_stopped_host_kills_it(primary: Side, monkeypatch: pytest.MonkeyPatch) -> None:
     info = primary.guest()
     stop_process(info.host.pid)
     with closing(EmbeddedFence(info.host)) as fence:
         view = fence.probe(0.05)
         assert (view.alive, view.engine_attached) == (True, None)
-        result = fence.fence(6.0)  # half of this is left for the exit
+        request = fence._request  # it must time out, and the wait for the exit must not
+        monkeypatch.setattr(fence, "_request", lambda op, timeout: request(op, timeout / 1000))
+        result = fence.fence(PATIENCE)
     assert result.fenced
     assert "killed" in result.detail
     assert primary.hypervisor.domains() == []
