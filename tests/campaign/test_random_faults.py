@@ -26,7 +26,7 @@ pytestmark = pytest.mark.campaign
 
 SECONDS = 8.0  # of fault injection per seed; one fault lasts up to half a second
 MIB = 1 << 20
-CALLS = ["suspend", "harvest", "p2m_changes", "types", "map", "unmap", "context", "output_close"]
+CALLS = ["suspend", "harvest", "p2m_changes", "types", "map", "unmap", "context"]
 
 
 class FaultInjector:

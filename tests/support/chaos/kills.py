@@ -46,7 +46,7 @@ from tests.support.chaos.kill_plans import (
     Plan,
     Victims,
 )
-from tests.support.clock import NEVER, TIMED_OUT_NS
+from tests.support.clock import NEVER, NEVER_NS, TIMED_OUT_NS
 from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire, heartbeat_ages, reported
 from tests.support.rigs.fork_server import forking
@@ -85,7 +85,8 @@ def run_plan(plan: Plan, directory: Path) -> Report:
     """Run the plan in `directory`, which must be new and have a short path, and check the outcome."""
     report = Report(plan)
     no_restart = not plan.returns or plan.phase is Phase.FAILOVER
-    restart = ENGINE_RESTART if no_restart else NEVER
+    # In a resync the replica is outdated. It is promoted only if the heartbeat timeout is the shorter one.
+    restart = ENGINE_RESTART if no_restart and plan.phase is not Phase.RESYNC else NEVER
     installation = Installation(directory, seed=plan.seed, engine_restart_timeout=restart)
     try:
         if plan.phase is Phase.FAILOVER:
@@ -233,6 +234,9 @@ class EpochScenario(Scenario):
         else:
             if victims == GUEST:
                 self._host_lost()
+            elif victims == ENGINE and self.plan.phase is Phase.RESYNC:
+                expire(self.on.process_of(SECONDARY), "engine-lost", since=self._secondary_since)
+                clock_of(self.on.process_of(SECONDARY)).advance(NEVER_NS)  # --engine-restart-timeout
             self.expect_failover(known)
 
     def _armed(self, points: tuple[str, ...]) -> str:
