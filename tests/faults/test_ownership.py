@@ -18,7 +18,6 @@ import pytest
 from checkpointd.demo.rig import PATIENCE, Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
-from tests.support import timeouts
 from tests.support.oracles.resources import get, url_of
 from tests.support.processes import state_of, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire
@@ -308,7 +307,8 @@ def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts
 
 def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
     """Reboot the guest while the secondary has a replica and no primary can drop it. Returns the secondary."""
-    alpha.environment |= timeouts.environment("ha.start_gate.REBOOT_TIMEOUT", after=0)
+    # A reboot executes a new interpreter, to which the marker `expiring` does not apply.
+    alpha.patch("from checkpointd.ha import start_gate; start_gate.REBOOT_TIMEOUT = 0")
     guest, primary, secondary = protected(alpha, beta)
     primary.kill()
     alpha.send_command("reboot")
