@@ -30,6 +30,7 @@ EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # the boot l
 FAKETIME = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")  # slows QEMU's clock in virtual time
 # Required files, and their Debian packages. The guest's programs are linked statically against libc.
 FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi", FAKETIME: "libfaketime"}
+APT = ("apt-get", "-q", "-o", "DPkg::Lock::Timeout=600")  # s; deploy/setup may be installing packages too
 MEMORY_MIB = 5120  # two hosts, including QEMU's overhead and some margin
 # The sbin directories are not on every user's path.
 PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
@@ -50,7 +51,7 @@ def install(packages: Sequence[str] | None = None) -> None:
         raise LabError(f"Debian packages are missing. Run: apt-get install {' '.join(packages)}")
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     for command in (["update"], ["install", "-y", "--no-install-recommends", *packages]):
-        done = subprocess.run(["apt-get", "-q", *command], env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run([*APT, *command], env=environment, capture_output=True, text=True, check=False)
         if done.returncode:
             raise LabError(f"apt-get {' '.join(command)} failed:\n{done.stdout}{done.stderr}")
 

@@ -10,8 +10,6 @@ import os
 import re
 import shutil
 import sys
-import time
-from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -57,12 +55,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     group.addoption("--seed", type=int, default=SEED, help="random seed")
     group.addoption(
-        "--within",
-        type=float,
-        metavar="MINUTES",
-        help="start no test after this time, and list the skipped ones; failover tests run first",
-    )
-    group.addoption(
         "--record", action="store_true", help="write this run's results to the report in docs/reports/lab.md"
     )
 
@@ -76,25 +68,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if Path(__file__).parent in item.path.parents:
             item.add_marker(pytest.mark.xen)
             there.setdefault(item.path.name, set()).add(row_name(item.nodeid))
-    # Tests that lose a host run last, because rebooting it is slow. With a time limit they run first.
-    hurried = config.getoption("--within") is not None
-    items.sort(key=lambda item: (item.get_closest_marker("loses_host") is not None) is not hurried)
-
-
-_chosen = pytest.StashKey[list[str]]()  # node IDs of all tests of this run
-
-
-def pytest_collection_finish(session: pytest.Session) -> None:
-    session.config.stash[_chosen] = [item.nodeid for item in session.items]
-
-
-_began = time.monotonic()
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    minutes = item.config.getoption("--within")
-    if minutes is not None and time.monotonic() - _began > minutes * 60:
-        pytest.skip(f"{item.name} was not run: {minutes:g} minutes have passed")
+    # Tests that lose a host run last, because rebooting it is slow.
+    items.sort(key=lambda item: item.get_closest_marker("loses_host") is not None)
 
 
 def row_name(nodeid: str) -> str:
@@ -185,15 +160,11 @@ def file_system(lab: Place) -> Path:
     return database.ensure(lab, log)
 
 
-class EmulatorFaultError(Exception):
-    """QEMU has crashed the guest, so the result is meaningless. The test is rerun, and the rerun is counted."""
-
-
 # QEMU's emulation of AMD-V occasionally kills a guest with a triple fault, also under `xl remus` and `xl migrate`.
 # Some of these guests have the hypervisor's instruction pointer and segments in their state; others are in their own
 # kernel. Linux itself causes no triple faults. The engine only reads guest memory, and restores the same registers
 # after each epoch except for rax (resume.c), so a bug there would not hit just one epoch in thousands. The state of a
-# restored guest could be wrong just once, so its triple fault counts as a failure unless it shows the hypervisor's
+# restored guest could be wrong just once, so its triple fault is attributed to QEMU only if it shows the hypervisor's
 # state.
 TRIPLE_FAULT = re.compile(r"d(\d+)v\d+ Triple fault.*(?:\n.*){0,8}")
 HYPERVISOR_STATE = re.compile(r"RIP:\s+e008:.*\n.*CONTEXT: hvm guest")
@@ -238,12 +209,9 @@ def qemu_crashed_guest(request: pytest.FixtureRequest) -> Callable[[], bool]:
     return asked
 
 
-@pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, Result[None], None]:
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
     skip_past_faults(item)
-    outcome = yield
-    if outcome.excinfo and (fault := emulator_fault(item)):
-        outcome.force_exception(EmulatorFaultError(f"QEMU has crashed a guest:\n{fault}"))
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
@@ -255,24 +223,15 @@ def pytest_runtest_makereport(
     if call.when == "call" and report.failed and "hosts" in fixtures:
         into = collect(item, fixtures["hosts"])
         report.sections.append((f"end of the hosts' logs; more in {os.path.relpath(into, ROOT)}/", log_tails(into)))
+        if fault := emulator_fault(item):
+            report.sections.append(("QEMU has crashed a guest (docs/design/lab.md, Faults of the emulator)", fault))
         if "wire" in fixtures:
             report.sections.append(("the last frames on the wire", fixtures["wire"].last_frames()))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if config.getoption("--within") is not None:
-        _list_unfinished(terminalreporter, config.stash[_chosen])
     if config.getoption("--record"):
         _write_report(terminalreporter, config)
-
-
-def _list_unfinished(terminalreporter: pytest.TerminalReporter, chosen: list[str]) -> None:
-    """List the tests that a signal has interrupted or prevented."""
-    reports = [one for some in terminalreporter.stats.values() for one in some if isinstance(one, pytest.TestReport)]
-    finished = {report.nodeid for report in reports if report.when == "call" or report.outcome != "passed"}
-    for name in chosen:
-        if name not in finished:
-            terminalreporter.write_line(f"{name} did not finish")
 
 
 def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
@@ -280,7 +239,6 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
     commit.
     """
     hosts = " to ".join(SUITES[suite].xen for suite in suites(config).values())
-    again = Counter(report.nodeid for report in terminalreporter.stats.get("rerun", []))
     rows = {}
     for outcome in ("passed", "failed", "error", "skipped"):
         for report in terminalreporter.stats.get(outcome, []):
@@ -288,8 +246,6 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
                 notes = [f"{name} {value}" for name, value in report.user_properties]
                 if (seed := config.getoption("--seed")) != SEED:
                     notes.append(f"seed {seed}")
-                if report.nodeid in again:
-                    notes.append(f"reruns after QEMU faults: {again[report.nodeid]}")
                 rows[f"| `{row_name(report.nodeid)}` | {hosts} |"] = (
                     f" {outcome} | {report.duration:.0f} | {commit()} | {processor()} | {', '.join(notes)} |"
                 )
