@@ -24,8 +24,8 @@ from typing import NamedTuple
 KERNEL = "linux.uml"  # of the package user-mode-linux
 MODULES = Path("/usr/lib/uml/modules")
 INIT = Path(__file__).with_name("uml_init.sh")
-MEMORY = 384  # MiB; Python's tests and some disks of 64 MiB on tmpfs
-LIMIT = 600.0  # s for one command; test_disks.py takes four minutes on a busy machine
+MEMORY = 1024  # MiB, allocated on demand; all files are on tmpfs, and each write log takes 64 MiB
+LIMIT = 3000.0  # s; only ends a command that hangs
 
 
 class Result(NamedTuple):
@@ -58,7 +58,10 @@ def run(*command: str, memory: int = MEMORY, limit: float = LIMIT) -> Result:
         )
         words = shlex.join(command)
         (here / "command").write_text(f"{settings}cd {shlex.quote(os.getcwd())} && exec {words}\n")
+        # Each system call switches between two host processes, which is faster if they share a CPU.
+        cpu = max(os.sched_getaffinity(0))
         kernel = [
+            *("taskset", "--cpu-list", str(cpu)),
             *(KERNEL, f"mem={memory}M", f"uml_dir={directory}", "umid=kernel"),
             *("rootfstype=hostfs", "ro", f"init={INIT}", f"HERE={here}"),
             *("con=null", "con0=null,fd:1", "con1=null,fd:2", "quiet"),

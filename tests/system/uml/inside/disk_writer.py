@@ -3,8 +3,8 @@
     python disk_writer.py DEVICE REGIONS [sync]
 
 With `sync` each write is followed by an fsync. REGIONS are numbers with commas between, or `all`. The program writes
-until its standard input ends, and then prints how many blocks it has written. It compares each block with what it wrote
-there last, and exits with the text of the first error.
+to each region once, prints `started`, continues until its standard input ends, and then prints how many blocks it has
+written. It compares each block with what it wrote there last, and exits with the text of the first error.
 """
 
 from __future__ import annotations
@@ -14,9 +14,18 @@ import os
 import random
 import select
 import sys
+from collections.abc import Iterator, Sequence
 
 BLOCK = 4096
 REGION = 1 << 20
+
+
+def regions_to_write(regions: Sequence[int], chance: random.Random) -> Iterator[int]:
+    yield from regions
+    sys.stdout.write("started\n")
+    sys.stdout.flush()
+    while not select.select([sys.stdin], [], [], 0)[0]:
+        yield chance.choice(regions)
 
 
 def main() -> None:
@@ -28,10 +37,8 @@ def main() -> None:
     known: dict[int, bytes] = {}
     chance = random.Random(1)
     written = 0
-    sys.stdout.write("started\n")
-    sys.stdout.flush()
-    while not select.select([sys.stdin], [], [], 0)[0]:
-        at = chance.choice(regions) * REGION + chance.randrange(REGION // BLOCK) * BLOCK
+    for region in regions_to_write(regions, chance):
+        at = region * REGION + chance.randrange(REGION // BLOCK) * BLOCK
         written += 1
         page[:] = written.to_bytes(8, "little") * (BLOCK // 8)
         if at in known:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 from functools import partial
@@ -29,11 +28,6 @@ if TYPE_CHECKING:
 
 VIF = "vif1.0"
 SCHEMA = "/usr/share/openvswitch/vswitch.ovsschema"
-
-
-def need_openvswitch() -> None:
-    if shutil.which("ovs-vswitchd") is None:
-        pytest.skip("needs Open vSwitch (Debian: openvswitch-switch)")
 
 
 class Switch:
@@ -81,7 +75,6 @@ class Switch:
 
 @pytest.fixture
 def switch(net: Network, tmp_path: Path) -> Iterator[Switch]:
-    need_openvswitch()
     made = Switch(net, tmp_path)
     yield made
     made.stop()
@@ -94,7 +87,6 @@ def output(net: Network, tmp_path: Path) -> Iterator[NetworkOutput]:
 
     The flows are installed directly, because ovs-vswitchd finds no CPU in user-mode Linux and so handles no upcalls.
     """
-    need_openvswitch()
     net.guest.disable_ipv6()
     switch = tc.OPEN_VSWITCH
     net.dom0.run("ovs-dpctl", "add-dp", switch)
