@@ -6,6 +6,7 @@ import inspect
 import json
 import secrets
 import shlex
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -87,14 +88,17 @@ def exchange_keys(primary: Machine, secondary: Machine) -> None:
     token = primary.ssh(f"cat {known}", check=False).out
     if token and secondary.ssh(f"cat {known}", check=False).out == token:
         return
-    for one, other in ((primary, secondary), (secondary, primary)):
-        key = one.ssh("checkpointd keys show --quiet").out.strip()
-        other.ssh(
-            f"checkpointd keys remove {one.name} >/dev/null 2>&1; checkpointd keys trust {one.name} {shlex.quote(key)}"
-        )
+    with ThreadPoolExecutor() as pool:  # each command takes seconds to start
+        for done in [pool.submit(_trust, primary, secondary), pool.submit(_trust, secondary, primary)]:
+            done.result()
     token = secrets.token_hex()
     for host in (primary, secondary):
         host.ssh(f"printf %s {token} > {known}")
+
+
+def _trust(host: Machine, peer: Machine) -> None:
+    key = shlex.quote(peer.ssh("checkpointd keys show --quiet").out.strip())
+    host.ssh(f"checkpointd keys remove {peer.name} >/dev/null 2>&1; checkpointd keys trust {peer.name} {key}")
 
 
 def status(machine: Machine) -> dict[str, Any]:

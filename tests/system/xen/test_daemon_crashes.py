@@ -39,8 +39,8 @@ def test_killing_primary_then_secondary_leaves_the_guest_running(
     """The primary is killed during or just before a suspend, and the supervisor resumes the guest. Its time limit is
     tested in inside/test_engine_crashes.py. The secondary is killed after a new primary has protected the guest.
     """
+    secondary = rig.secondary()  # starts while the guest boots
     running = rig.create(SMALL_GUEST)
-    secondary = rig.secondary()
     primary = rig.primary(running)
     rig.protected(running, primary)
     for attempt in range(ATTEMPTS):

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from _pytest.mark import ParameterSet
 
 from tests.support.lab.guests import Guest
 from tests.support.lab.inside import run_inside
@@ -19,11 +18,6 @@ INSIDE = Path(__file__).parent / "inside"
 ROLLBACK = INSIDE / "test_rollback.py"  # run by test_rollback.py, with its settings
 # The conformance tests, except those of output buffering. Cases that do not apply to Xen are marked there.
 CONFORMANCE = [ROOT / f"tests/integration/hypervisor/test_{name}.py" for name in ("lifecycle", "memory")]
-SHORT = {"test_memory"}  # for CI
-
-
-def marked(path: Path) -> ParameterSet:
-    return pytest.param(path, id=path.stem, marks=[pytest.mark.short] if path.stem in SHORT else [])
 
 
 @pytest.mark.parametrize("path", sorted({*INSIDE.glob("test_*.py")} - {ROLLBACK}), ids=lambda path: path.stem)
@@ -42,7 +36,7 @@ def test_hvm_guest_resumes_after_its_engine_is_killed(
     run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)), setting=f"STRANDED={config}")
 
 
-@pytest.mark.parametrize("path", [marked(path) for path in CONFORMANCE])
+@pytest.mark.parametrize("path", CONFORMANCE, ids=lambda path: path.stem)
 def test_xen_backend_conformance(
     hosts: dict[str, Machine], path: Path, record_property: Callable[[str, object], None]
 ) -> None:

@@ -84,7 +84,6 @@ def test_save_with_destroy_removes_the_domain(rig: Rig) -> None:
     assert running.console.wait_ticks(1, TICK_LIMIT, after=since)[0][1].ok
 
 
-@pytest.mark.short
 def test_xen_verifier_accepts_recorded_epochs(rig: Rig) -> None:
     running = rig.create(SMALL_GUEST)
     python(rig.a, Path(recorder.__file__).read_text(encoding="utf-8"), running.domid, FILE, 1.0, EPOCHS)
