@@ -10,6 +10,7 @@ import pytest
 from _pytest.mark import ParameterSet
 
 from tests.support.rigs import uml
+from tests.support.timeouts import WITH_PRODUCT_TIMEOUTS
 
 FILES = sorted(Path(__file__).with_name("inside").glob("test_*.py"))
 # For CI: the mechanisms whose failure would lose a guest's data.
@@ -24,7 +25,7 @@ def marked(path: Path) -> ParameterSet:
 @pytest.fixture(scope="module", autouse=True)
 def bytecode() -> None:
     """The checkout is read-only in the kernel, so each process there would compile its imports again."""
-    subprocess.run([*PYTEST, "--collect-only", *FILES], check=True)
+    subprocess.run([*PYTEST, "--collect-only", "-q", *FILES], check=True)
 
 
 @pytest.mark.parametrize("path", [marked(path) for path in FILES])

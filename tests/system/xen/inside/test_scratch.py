@@ -32,6 +32,15 @@ from tests.support.rigs.backends import Table
 from tests.system.xen.inside.test_check import POLL_INTERVAL, check, running
 
 LIMIT = 900.0  # s; a full sync to a secondary on the same host takes minutes if this machine is busy
+# Both daemons and the guest share one emulated processor. On a busy machine, the default of twenty heartbeats per
+# second would leave little of it for the sync. No failure timeout is tested here.
+TIMEOUTS = {
+    "heartbeat": "2s",
+    "peer-timeout": "5m",
+    "suspend-timeout": "5m",
+    "ack-timeout": "10m",
+    "stall-timeout": "1h",
+}
 NAME = "scratch-subject"
 LAPIC = 5  # HVM_SAVE_CODE(LAPIC)
 STRICT = UnsafeOptions(disk=True, output=True, untested=False)
@@ -233,7 +242,7 @@ def test_context_with_longer_record_is_refused(checkpoint: Checkpoint) -> None:
 
 def protect(directory: Path, domid: int) -> tuple[int, str]:
     """Run a primary until it exits or the guest is protected. Return its exit code and its log."""
-    options = ("--domid", str(domid), "--peer-timeout", "60s", "--ack-timeout", "120s", "--interval", "5s")
+    options = ("--domid", str(domid), "--interval", "5s", *(f"--{name}={value}" for name, value in TIMEOUTS.items()))
     command = ("checkpointd", "primary", *options, "--checkpoint-buffer", "16MiB", *daemon_options(directory))
     log = directory / "primary.log"
     with log.open("w") as output, subprocess.Popen(command, stderr=output) as primary:
@@ -250,7 +259,7 @@ def daemon_options(directory: Path) -> tuple[str, ...]:
 
 def test_guest_is_protected_only_if_the_secondary_loads_its_context(tmp_path: Path) -> None:
     later_xen = tmp_path / "later-xen"
-    serve = ("secondary", "--unsafe-no-fencing", "--receive-buffer", "64MiB", "--peer-timeout", "60s")
+    serve = ("secondary", "--unsafe-no-fencing", "--receive-buffer", "64MiB", "--peer-timeout", "5m")
     command = (sys.executable, "-c", SECONDARY, str(later_xen), *serve, *daemon_options(tmp_path))
     config = f'{PVH}\nuuid="{uuid.uuid4()}"\n'
     with subprocess.Popen(command) as secondary:
