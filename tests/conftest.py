@@ -40,8 +40,8 @@ def pytest_configure() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Forks checkpointd's processes, except in the system tests."""
-    if any(item.path.is_relative_to(ROOT / "tests/system") for item in request.session.items):
+    """Forks checkpointd's processes, unless only system tests run."""
+    if all(item.path.is_relative_to(ROOT / "tests/system") for item in request.session.items):
         yield
         return
     from tests.support.rigs.fork_server import forking  # imported late: not needed in the lab's dom0

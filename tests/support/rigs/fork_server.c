@@ -1,4 +1,4 @@
-/* The system calls of fork_server.py that Python lacks. Each function returns -errno on failure. */
+/* The system calls of fork_server.py that Python does not provide. Each function returns -errno on failure. */
 #include <errno.h>
 #include <sched.h>
 #include <signal.h>
