@@ -41,7 +41,8 @@ def pytest_configure() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
     """Forks checkpointd's processes, unless only system tests run."""
-    if all(item.path.is_relative_to(ROOT / "tests/system") for item in request.session.items):
+    in_dom0 = request.config.getoption("--backend", None) == "xen"  # the conformance tests, run by a system test
+    if in_dom0 or all(item.path.is_relative_to(ROOT / "tests/system") for item in request.session.items):
         yield
         return
     from tests.support.rigs.fork_server import forking  # imported late: not needed in the lab's dom0
