@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 from contextlib import ExitStack
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.daemon import paths
+from checkpointd.daemon import malloc, paths
 from checkpointd.demo.ports import free_port
 from tests.support import ROOT, timeouts
 
@@ -31,11 +32,21 @@ def pytest_configure() -> None:
     os.environ[paths.CONFIG_VARIABLE] = os.devnull
     paths.CONFIG_FILE = paths.CONFIG_FILE.with_name("checkpointd-tests") / "missing.toml"
     os.environ["PYTHONPATH"] = str(ROOT)  # helpers that run as processes import tests.support
+    malloc.retain_freed_memory()  # as the daemons do, whose services run in this process
     free_port()  # reserves this process's block, which takes a descriptor
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         for name in ("CHECKPOINTD_STATE_DIR", "CHECKPOINTD_RUN_DIR"):
             if parent := os.environ.get(name):
                 os.environ[name] = f"{parent}-{worker}"
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Exclude the modules and the collected tests from garbage collection, which would scan them again and again."""
+    gc.disable()
+    yield
+    gc.freeze()
+    gc.enable()
 
 
 @pytest.fixture(scope="session", autouse=True)
