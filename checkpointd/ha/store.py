@@ -26,6 +26,7 @@ from checkpointd.util import codec
 from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
+from checkpointd.util.fs import lock_failed
 from checkpointd.util.high_water import HighWaterMark
 
 if TYPE_CHECKING:
@@ -240,10 +241,13 @@ class DaemonLock(Closing):
             ) from error
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
+        except BlockingIOError as error:
             holder = os.pread(self._fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
             os.close(self._fd)
             raise LockedError(path, holder) from error
+        except OSError as error:
+            os.close(self._fd)
+            raise lock_failed(path, error) from error
         with suppress(OSError):  # a full disk: the lock holds, but its holder cannot be named
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)

@@ -8,7 +8,7 @@ import subprocess
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.util.errors import UsageError
+from checkpointd.util.errors import StateError, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,3 +65,8 @@ def refuse_copy_on_write(directory: Path) -> None:
             f"{directory} is on {found}, a copy-on-write file system. A full disk would crash this process in the "
             "middle of an epoch. Choose a directory on ext4 or XFS."
         )
+
+
+def lock_failed(path: Path, error: OSError) -> StateError:
+    """Return the error for a flock(2) that has failed although no other process holds the lock."""
+    return StateError(f"Cannot lock {path}: {error.strerror}. Use a directory on a file system that supports locks.")

@@ -26,7 +26,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DOMID_MAX
 from checkpointd.util.errors import DomainBusyError
-from checkpointd.util.fs import is_listening
+from checkpointd.util.fs import is_listening, lock_failed
 from checkpointd.util.proc import HostIdentity, identify
 
 
@@ -79,6 +79,8 @@ class DomainDir:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(lock)
+            if not isinstance(error, BlockingIOError):
+                raise lock_failed(directory / "lock", error) from error
             raise DomainBusyError(
                 f"Domain {domid} is already running in {namespace}. Stop it, or use another --domid or --namespace."
             ) from error

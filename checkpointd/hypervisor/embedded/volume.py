@@ -21,6 +21,7 @@ from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.lib import check, lib
 from checkpointd.util.errors import DomainBusyError, HypervisorError
+from checkpointd.util.fs import lock_failed
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -68,8 +69,10 @@ def prepare_boot(namespace: Path, uuid: str, size: int) -> None:
 def _lock(fd: int, path: Path) -> None:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
+    except BlockingIOError as error:
         raise DomainBusyError(f"Another guest is using the disk {path}. Stop that guest first.") from error
+    except OSError as error:
+        raise lock_failed(path, error) from error
 
 
 class EmbeddedVolume:

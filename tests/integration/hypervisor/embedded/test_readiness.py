@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -47,7 +49,6 @@ def test_port_in_use_is_reported_unless_the_guest_shares_this_network(tmp_path: 
     assert not list((tmp_path / "embedded" / "secondary").iterdir())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("call", ["os.link", "fcntl.flock", "socket.socket.listen"])
 def test_host_that_fails_a_step_of_the_start_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
@@ -62,3 +63,4 @@ def test_host_that_fails_a_step_of_the_start_is_reported(
     problem = check(tmp_path, "127.0.0.1:0")
     assert problem is not None
     assert problem.code == "guest-host-failed"
+    assert os.strerror(errno.EBADF) in str(problem)
