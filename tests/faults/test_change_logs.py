@@ -128,6 +128,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
             yield Hosts(rig, transport, address)
 
 
+@pytest.mark.slow
 def test_reverse_resync_after_one_percent_changed_reads_and_sends_at_most_three_percent(hosts: Hosts) -> None:
     size = 500 * REGION_BYTES
     hosts.fail_over(size)

@@ -60,6 +60,7 @@ def test_stale_engine_is_refused_across_secondary_restarts(installation: Install
     assert check_promoted_guest(on) == []
 
 
+@pytest.mark.expiring("hypervisor.embedded.incoming.BIND_TIMEOUT", after=0)
 def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Installation) -> None:
     """With --unsafe-no-fencing the old guest keeps running. It holds the address, so the new one cannot start, and its
     output is blocked. The restarted engine pauses it. Once it is destroyed, the failover completes.

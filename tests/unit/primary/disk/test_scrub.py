@@ -175,6 +175,7 @@ def finds_mismatch(hosts: Hosts, seed: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_concurrent_writes_cause_no_mismatch(hosts: Hosts) -> None:
     assert not finds_mismatch(hosts, 1)
     assert hosts.scrub.status().compared
