@@ -704,7 +704,7 @@ class PrimaryService:
             return
         deadline = self._clock() + round(FLUSH_TIMEOUT * 1e9)
         with suppress(queue.Empty):
-            while not disks.all_synced and self._control.connected and (left := deadline - self._clock()):
+            while not disks.all_synced and self._control.connected and (left := deadline - self._clock()) > 0:
                 if isinstance(event := self._events.get(timeout=left / 1e9), SessionMessage) and isinstance(
                     event.message, messages.HeartbeatAck
                 ):
