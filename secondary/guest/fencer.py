@@ -186,6 +186,8 @@ class Fencer:
 
     def store_term(self, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
         def updated(record: Ownership) -> Ownership:
+            if step.owner is Side.LOCAL and record.term >= step.term and record.has_booted_since(step.term):
+                return record  # this is a retry, and the record of that boot must prevent the start of the replica
             record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
             if step.handover is not None:
                 phase, proof = FailoverPhase.FEEDING, "its primary has handed it over"
