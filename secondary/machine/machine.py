@@ -729,7 +729,8 @@ class SecondaryMachine(MachineState):
 
     def _on_relinquish_done(self, event: ev.RelinquishDone) -> None:
         assert self.reason is not None, "a step of the promotion has failed"
-        self.failover.relinquish_unsynced = event.unsynced
+        # Without a stored term the promotion can still be retried, because it begins by rewriting the record.
+        self.failover.relinquish_unsynced = event.unsynced and self.failover.has_term
         if event.relinquished:
             self.failover.enter(FailoverStep.NONE)
             self._invalidate(problems.relinquished(self.reason))
