@@ -38,7 +38,8 @@ from checkpointd.secondary.guest.fencer import create_fence, fence_scope
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.quarantine import Backoff, Quarantine
-from checkpointd.secondary.machine import SecondaryState, handover, problems
+from checkpointd.secondary.guest.switchover import reply_from_record
+from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.preflight import PreflightResponder
@@ -558,7 +559,8 @@ class SecondaryService:
         else:
             if record.cluster:
                 return
-            reply = handover.from_record(record, header.term, guest_here=self._runs_other_domain(uuid, quiet=True))
+            guest_here = self._runs_other_domain(uuid, quiet=True)
+            reply = reply_from_record(self._records, record, header.term, guest_here=guest_here)
         self._server.send(peer, reply, session=header.session, term=header.term)
 
     def _on_unknown_supervisor(self, peer: Peer, header: Header, uuid: str) -> None:

@@ -150,6 +150,13 @@ class OwnershipStore:
             ) from error
         return new
 
+    def sync(self) -> None:
+        """Make what load() has returned durable, without waiting for a lock. Raises StateError."""
+        try:
+            fsync_directory(self._directory, self._files)
+        except OSError as error:
+            raise StateError(f"{self._directory} cannot be synced: {error.strerror}. Check its file system.") from error
+
     def replace_damaged(self, uuid: str) -> None:
         """Replace a guest's record by one with an unknown owner, if it is damaged. Raises StateError and OSError."""
         path = self.path(uuid)

@@ -8,18 +8,36 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.secondary.machine import SecondaryState, handover, problems
 from checkpointd.util import failpoints
+from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from checkpointd.ha.ownership import Ownership
+    from checkpointd.ha.store import OwnershipStore
     from checkpointd.secondary.guest.context import ServerLink
     from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.util.problem import Problem
     from checkpointd.wire.frames import Header
     from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
+
+
+def reply_from_record(
+    records: OwnershipStore, record: Ownership, term: int, *, guest_here: bool | None
+) -> messages.HandoverReply:
+    """Return handover.from_record(), but DECLINED only after a sync. An earlier process may have relinquished the guest
+    without one, and a power failure would then make this host the owner again.
+    """
+    reply = handover.from_record(record, term, guest_here=guest_here)
+    if reply.outcome is messages.HandoverOutcome.DECLINED:
+        try:
+            records.sync()
+        except StateError as error:
+            return messages.HandoverReply(messages.HandoverOutcome.PENDING, Problem("record-unwritable", str(error)))
+    return reply
 
 
 class SwitchoverResponder:

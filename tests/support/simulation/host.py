@@ -57,6 +57,9 @@ class Store(OwnershipStore):
     def load(self, uuid: str) -> Ownership:
         return self.record
 
+    def sync(self) -> None:
+        self.update(UUID, lambda unchanged: unchanged)
+
     def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
         host, old, new = self._host, self.durable, change(self.record)
         require(new.term >= self.record.term, f"term: {host} goes back from term {self.record.term} to {new.term}")

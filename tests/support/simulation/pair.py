@@ -17,8 +17,8 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.primary.machine.policy import PrimaryPolicy
 from checkpointd.secondary.guest.fencer import Fencer
-from checkpointd.secondary.guest.switchover import SwitchoverResponder
-from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover
+from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.replica.worker import ReplicaWorker
 from checkpointd.util.clock import Clock
@@ -259,7 +259,7 @@ class PairSecondary(secondary.Secondary):
     def on_handover(self, peer: Peer, session: int, term: int, epoch: int) -> None:
         super().on_handover(peer, session, term, epoch)
         if not self._switchover.on_handover(peer, Header(Kind.HANDOVER, session, term, epoch)):
-            reply = handover.from_record(self.host.record, term, guest_here=self.host.domain is not None)
+            reply = reply_from_record(self.host.store, self.host.record, term, guest_here=self.host.domain is not None)
             self.send(peer, reply, session=session, term=term)
 
     def on_state_change(self) -> None:
