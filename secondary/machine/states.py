@@ -296,6 +296,9 @@ class MachineState:
                 return True
             case SecondaryState.ENGINE_LOST:
                 return not self.peer.ahead_ns
+            case SecondaryState.FAILED if self.session.number is not None and self.committed is not None:
+                # A message during the failed fence has restarted the peer timeout, but may have been the last one.
+                return not (self.failover.is_fenced or self.awaits_fence or self.peer.ahead_ns)
         return False
 
     def may_need_fence(self, *, recent_contact: bool) -> bool:

@@ -130,6 +130,15 @@ def test_host_reported_lost_ignores_later_messages() -> None:
     assert feed(secondary, ev.ProbeDone(1, DEAD, 0)) == [ev.FencePeer(2)]
 
 
+@pytest.mark.parametrize("more", [[], [ev.EndReceived(1, EndReason.HOST_LOST)]], ids=["heartbeat", "host lost"])
+def test_message_during_failed_fence_does_not_allow_exit(more: list[ev.SecondaryEvent]) -> None:
+    """It may be the primary's last message, and the replica is then the only copy."""
+    secondary = fencing()
+    for event in (ev.MessageReceived(1), *more, ev.FenceDone(2, NOT_FENCED, 0), ev.Tick(0, 0), timeout()):
+        feed(secondary, event)
+        assert not secondary.may_exit(timed_out=False), event
+
+
 def test_guest_destroyed_by_fence_is_still_promoted() -> None:
     """The fence destroyed the guest but reported a failure, and the engine reports the destruction."""
     secondary = fencing()
