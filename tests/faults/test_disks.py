@@ -18,7 +18,7 @@ from checkpointd.primary.disk import scrub
 from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
 from tests.support.oracles.resources import value_of
 from tests.support.processes import send_signal, until, wait_exited
-from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
+from tests.support.rigs.pair import Engine, Guest, Pair, Secondary, reserved_ports
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
@@ -62,15 +62,24 @@ def test_resync_by_a_new_primary_sends_only_changed_regions(pair: Pair, store: G
     assert_consistent(secondary, store)
 
 
+def test_stop_after_the_flush_timeout_has_passed_is_clean(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy host, the deadline can pass between two waits for the secondary's flush."""
+    _, _, engine = pair.protected(disk=SIZE)
+    monkeypatch.setattr("checkpointd.primary.service.FLUSH_TIMEOUT", 0)
+    monkeypatch.setattr("checkpointd.primary.disk.capture.DiskCapture.all_synced", False)
+    engine.stop()
+    assert engine.thread.error is None
+
+
 def test_resync_to_a_restarted_secondary_sends_only_changed_regions(pair: Pair, store: Guest) -> None:
-    secondary = pair.secondary()
+    ports = reserved_ports()
+    secondary = pair.secondary(**ports)
     engine = protected(pair.engine(store, secondary))
     until(lambda: engine.domain.disks and engine.domain.disks.write_log.synced, "the synced epoch")
     before = engine.gate.disk_bytes
     secondary.stop_without_waiting()
     secondary.stop()
-    control, bulk = secondary.ports
-    again = pair.secondary(control_port=control, bulk_port=bulk)
+    again = pair.secondary(**ports)
     again.wait(store, "standby")
     client = store.client("later")
     client.set("1", "second")

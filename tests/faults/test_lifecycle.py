@@ -447,6 +447,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair)
     engine.wait("protected")
     engine.committed()
     guest.kill()
+    secondary.drop_control_messages()
     alarm = str(secondary.expire(guest, "failed").alarm)
     assert "--fence-command" in alarm
     assert "The primary is not fenced" in alarm
@@ -465,6 +466,7 @@ def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair)
     engine.wait("protected")
     engine.committed()
     guest.kill()
+    secondary.drop_control_messages()
     secondary.expire(guest, "failed")  # there is no fence
     secondary.service.stop()
     secondary.service.release(guest.info.uuid, "discarded", replica=True)

@@ -27,7 +27,7 @@ from checkpointd.wire.frames import Kind
 from tests.support.fakes import parts
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
-from tests.support.rigs.pair import MS, Guest, Pair, Secondary, Table
+from tests.support.rigs.pair import LIMIT, MS, Guest, Pair, Secondary, Table
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
@@ -330,7 +330,7 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
         sniffer.send(f"writer 2 set {checked} new".encode())
         until(lambda: engine.domain.output.stats().buffered_packets, "a buffered reply")
     until(lambda: engine.epoch == held + 2, "its epoch closed, and the next")
-    answer = sniffer.receive(10.0 if planted else 0.0)
+    answer = sniffer.receive(LIMIT if planted else 0.0)
     if answer is not None:
         assert engine.acked < held
         step, version = int(answer.split()[2]), int(answer.split()[4])

@@ -19,7 +19,7 @@ from checkpointd.secondary.disk.recovery import recover
 from checkpointd.wire.frames import Header, Kind
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
-from tests.support.rigs.pair import Engine, Gate, Guest, Pair, Secondary
+from tests.support.rigs.pair import Engine, Gate, Guest, Pair, Secondary, reserved_ports
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -95,7 +95,8 @@ def guest(pair: Pair) -> Guest:
 def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
     pair: Pair, guest: Guest, first_copy: bool, lost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    secondary = pair.secondary(**OPTIONS) if first_copy else outdated_standby(pair, guest)
+    ports = reserved_ports()
+    secondary = pair.secondary(**OPTIONS, **ports) if first_copy else outdated_standby(pair, guest, **ports)
     engine = stalled(pair, guest, secondary, monkeypatch)
     volume, disks = secondary.volume(guest), type(engine.domain.disks)
     counted = {"compared": 0, "copied": 0, "read on the secondary": 0}
@@ -130,7 +131,7 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
         engine.gate.let_go()
     elif lost == "secondary":
         engine.gate.let_go()
-        secondary = pair.secondary(**OPTIONS, control_port=secondary.ports[0], bulk_port=secondary.ports[1])
+        secondary = pair.secondary(**OPTIONS, **ports)
     else:
         engine = pair.engine(guest, secondary)
     engine.wait("protected")

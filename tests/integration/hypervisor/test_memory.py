@@ -6,13 +6,17 @@ import errno
 import os
 import random
 import signal
+import socket
+import struct
 import threading
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 import pytest
 
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import stop_process
@@ -20,9 +24,9 @@ from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, page, s
 from tests.support.rigs.host_processes import free_port, wait_step
 
 if TYPE_CHECKING:
-    import socket
-
     from tests.support.rigs.backends import EmbeddedRig
+
+NO_TIMEOUT = struct.pack("ll", 0, 0)  # a struct timeval
 
 
 @pytest.mark.embedded_only("counts the embedded guest's pages; test_harvest_with_invalid_arguments_fails covers Xen")
@@ -227,18 +231,31 @@ def test_mapping_slots_are_limited_and_reusable(backend: EmbeddedRig) -> None:
         assert domain.table
 
 
+def swap_receive_timeout(fd: int, timeval: bytes) -> bytes:
+    """Set the receive timeout of a socket, and return the previous one."""
+    with socket.socket(fileno=os.dup(fd)) as copy:
+        previous = copy.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, len(timeval))
+        copy.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
+    return previous
+
+
 @pytest.mark.embedded_only("Xen is the host")
 @pytest.mark.slow  # waits twice for the backend's timeout of 1 s
 @pytest.mark.expiring("hypervisor.embedded.domain.MAP_TIMEOUT")
 def test_map_with_stopped_host_times_out(backend: EmbeddedRig) -> None:
     info = backend.guest("dirty:1023@5")
-    _, table = backend.attach(info)
+    with patch.object(EmbeddedDomain, "_connect", autospec=True, side_effect=EmbeddedDomain._connect) as connect:
+        _, table = backend.attach(info)
+    mapper = connect.call_args.args[1][-1]
+    timeout = swap_receive_timeout(mapper, NO_TIMEOUT)  # it must not expire while the host runs
     wait_step(info, 1023)
     kept = table.map(512, 8)
     stop_process(info.host.pid)
+    swap_receive_timeout(mapper, timeout)
     base = ffi.new("void **")
     assert table.table.map(table.table.domain, 0, 8, base) == -errno.ETIMEDOUT
     assert table.unmap(kept, 8) == 0
+    swap_receive_timeout(mapper, NO_TIMEOUT)
     os.kill(info.host.pid, signal.SIGCONT)
     for first in (8, 512, 16):  # a late reply must not be mistaken for one of these
         mapped = table.map(first, 8)

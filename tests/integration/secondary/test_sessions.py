@@ -330,7 +330,6 @@ def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, m
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     assert trying.wait(LIMIT_S)
     engine.close()
-    monkeypatch.setattr(lab.secondary.service._server, "_on_control", lambda *_: None)  # heartbeats in transit
     proceed.set()
     handled = threading.Event()
     lab.secondary.service._drivers[INFO.uuid]._replica_jobs.submit(lambda: None, lambda _: handled.set())

@@ -23,14 +23,14 @@ class ResourceSnapshot:
 
     threads: frozenset[str]
     descriptors: frozenset[str]
-    children: frozenset[str]
+    children: dict[int, str]  # by pid, because exec changes the name
 
     def __sub__(self, before: ResourceSnapshot) -> str:
         """Describe what was added since `before`; "" if nothing was."""
         gained = {
             "threads": self.threads - before.threads,
             "descriptors": self.descriptors - before.descriptors,
-            "children": self.children - before.children,
+            "children": {name for pid, name in self.children.items() if pid not in before.children},
         }
         return "; ".join(f"{kind}: {sorted(what)}" for kind, what in gained.items() if what)
 
@@ -43,17 +43,17 @@ def snapshot() -> ResourceSnapshot:
     return ResourceSnapshot(
         frozenset(f"{thread.name} {thread.ident}" for thread in threading.enumerate()),
         frozenset(descriptors),
-        frozenset(_children(os.getpid())),
+        dict(_children(os.getpid())),
     )
 
 
-def _children(parent: int) -> Iterator[str]:
+def _children(parent: int) -> Iterator[tuple[int, str]]:
     for path in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):  # it has exited meanwhile
             text = path.read_text(errors="replace")
             head, _, rest = text.rpartition(")")
             if int(rest.split()[1]) == parent:
-                yield head + ")"
+                yield int(path.parent.name), head + ")"
 
 
 @cache

@@ -250,6 +250,11 @@ class _Thread:
         assert self.over, f"{self._thread.name} does not end"
 
 
+def reserved_ports() -> dict[str, int]:
+    """Return the options of a secondary that is restarted. Another process could take an ephemeral port meanwhile."""
+    return {"control_port": free_port(), "bulk_port": free_port()}
+
+
 class Secondary:
     """A SecondaryService in a thread."""
 
@@ -316,6 +321,10 @@ class Secondary:
             lambda: [each.message_age_ns or 0 for each in others],
         )
         return self.wait(guest, *states)
+
+    def drop_control_messages(self) -> None:
+        """Drop them from now on. An engine's last heartbeat may follow expire(), and cancel an unfenced failover."""
+        self.service._server._on_control = lambda *_: None
 
     def alarm(self, guest: Guest) -> str:
         return str(self.status(guest).alarm or "")

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import Hypervisor
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+    from checkpointd.wire.server import Peer
     from checkpointd.wire.sockets import Context
 
 LIMIT_S = 60.0  # for any wait
@@ -354,7 +355,20 @@ class SecondaryLab:
         self.secondary_keys.trust("alpha", self.primary_keys.own().public)
         self.primary_keys.trust("beta", self.secondary_keys.own().public)
         self.engines: list[ScriptedEngine] = []
-        self.secondary = SecondaryRig(directory, self.context, self.secondary_keys, self._is_open)
+        self._supervisors: list[SupervisorLink] = []
+        self.secondary = self._start_secondary()
+
+    def _start_secondary(self, **options: Any) -> SecondaryRig:
+        """The periodic messages of a closed link are lost. One that arrived after expire() would undo the timeout."""
+        secondary = SecondaryRig(self.directory, self.context, self.secondary_keys, self._is_open, **options)
+
+        def on_control(peer: Peer, header: Header, message: m.Message) -> None:
+            supervised = any(not each._socket.closed for each in self._supervisors)
+            if supervised or self._is_open(header.session) or not isinstance(message, m.Heartbeat | m.EngineLost):
+                secondary.service._on_control(peer, header, message)
+
+        secondary.service._server._on_control = on_control
+        return secondary
 
     def _is_open(self, session: int | None) -> bool:
         return any(engine.session == session and not engine.control._closing for engine in self.engines)
@@ -368,12 +382,13 @@ class SecondaryLab:
         """Return the link of a dead engine's supervisor. The test closes it."""
         keys = self.primary_keys
         endpoint = Endpoint("127.0.0.1", keys.trusted()["beta"], *self.secondary.ports)
-        return SupervisorLink(self.context, endpoint, keys.own(), session=session, term=term)
+        self._supervisors.append(SupervisorLink(self.context, endpoint, keys.own(), session=session, term=term))
+        return self._supervisors[-1]
 
     def restart_secondary(self, **options: Any) -> None:
         started = self.secondary.hypervisor
         self.secondary.close()
-        self.secondary = SecondaryRig(self.directory, self.context, self.secondary_keys, self._is_open, **options)
+        self.secondary = self._start_secondary(**options)
         self.secondary.hypervisor.started += started.started
 
     def close(self) -> None:

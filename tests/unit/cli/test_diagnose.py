@@ -57,6 +57,7 @@ def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     program(bin_dir, "xenstore-ls", f"/b/vbd/4/51712/params = rbd:key={PLANTED['storage']}\n/b/vbd/4/51712/state = 4")
     program(bin_dir, "dmsetup", f"ckpt-2f1e-xvda: 0 8 linear\nroot: 0 8 crypt aes {PLANTED['crypt']}", "[ $1 = table ]")
     monkeypatch.setenv("PATH", f"{bin_dir}:{os.environ['PATH']}")
+    monkeypatch.setattr("checkpointd.daemon.registry.elsewhere", list)  # other tests' daemons would add their secrets
 
     archive = tmp_path / "report.tar.gz"
     places = [f"--run-dir={run}", f"--state-dir={state}", f"--config={config}", f"--output={archive}"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import tempfile
 from typing import Any
 
 import pytest
@@ -59,12 +59,7 @@ def test_report_of_a_failure_has_the_reason_and_the_seed(changes: dict[str, Any]
     assert "--seed 4711" in lines
 
 
-def test_demo_unusable_work_directory_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "f").touch()
-    link = Path(f"/tmp/{tmp_path.name[:20]}")  # short enough for sockets
-    link.symlink_to(tmp_path)
-    try:
-        assert main(["demo", "--work-dir", f"{link}/f/d"]) == UsageError.exit_code
-    finally:
-        link.unlink()
+def test_demo_unusable_work_directory_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    with tempfile.NamedTemporaryFile(dir="/tmp") as file:  # short enough for sockets
+        assert main(["demo", "--work-dir", f"{file.name}/d"]) == UsageError.exit_code
     assert "Choose another --work-dir" in capsys.readouterr().err

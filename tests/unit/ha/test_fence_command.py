@@ -42,7 +42,7 @@ def _nothing_left() -> Iterator[None]:
     yield
     after = snapshot()
     assert len(after.descriptors) <= len(before.descriptors)
-    assert after.children <= before.children  # no child is left, not even a dead one
+    assert after.children.keys() <= before.children.keys()  # no child is left, not even a dead one
 
 
 def fence(*words: str) -> CommandFence:
