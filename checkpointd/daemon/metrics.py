@@ -539,7 +539,7 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
         yield _gauge_of(
             "ready",
             "0 if a failover to this secondary would fail now. See `checkpointd status`.",
-            not (status and status.not_ready),
+            status is not None and not status.not_ready,
         )
         states = {state: state == (vm.state if vm else "none") for state in SECONDARY_VM_STATES}
         yield _family_of(

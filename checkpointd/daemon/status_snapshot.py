@@ -44,7 +44,7 @@ class StatusSnapshot(Generic[Status]):
     def read(self, now_ns: int, alarms: int) -> Self:
         """Return this snapshot with current measurements. `alarms`: the current total.
 
-        A driver that hangs must not appear healthy, so an overdue snapshot gets the unpublished problem and alarms.
+        A driver that hangs must not hide a problem, so an overdue snapshot gets the unpublished problem and alarms.
         """
         age_ns = now_ns - self.published_ns
         status = self.source.add_measurements(self.status, age_ns)

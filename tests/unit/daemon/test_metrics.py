@@ -276,3 +276,10 @@ def test_concurrent_counting_loses_nothing(primary: PrimaryMetrics) -> None:
     for thread in threads:
         thread.join()
     assert values(primary.registry)["checkpointd_sent_bytes_total"] == 6000
+
+
+def test_guest_without_a_snapshot_is_not_reported_as_ready() -> None:
+    metrics = SecondaryMetrics(["waiting"])
+    metrics.domain("guest").internal_error()
+    samples = [sample for family in metrics.registry.collect() for sample in family.samples]
+    assert [sample.value for sample in samples if sample.name == "checkpointd_ready"] == [0]
