@@ -7,6 +7,7 @@ import socket
 import subprocess
 from pathlib import Path
 
+from checkpointd.demo.ports import free_port
 from checkpointd.util.closing import Closing
 from checkpointd.util.fence_device import FenceDevice
 from tests.support.processes import until
@@ -52,9 +53,7 @@ class Bmc(Closing):
         directory.mkdir()
         self._directory = directory
         self._files = 0
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.bind((address, 0))
-            self._port = probe.getsockname()[1]
+        self._port = free_port(socket.SOCK_DGRAM)
         lan = LAN.format(address=address, port=self._port, directory=directory, password=PASSWORD)
         for name, text in (("lan", lan), ("controller", CONTROLLER), ("chassis", CHASSIS), ("requests", "")):
             (directory / name).write_text(text)
