@@ -21,7 +21,7 @@ from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
 from tests.support import timeouts
 from tests.support.processes import until
-from tests.support.rigs.daemon_clocks import clock_of
+from tests.support.rigs.daemon_clocks import clock_of, wait_for_last_messages
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
 
 if TYPE_CHECKING:
@@ -69,6 +69,7 @@ class Member(Host):
     def lose_peer(self) -> None:
         """Expire the heartbeat timeout of this host's secondary."""
         secondary = next(daemon for daemon in reversed(self.daemons) if daemon.name == "secondary")
+        wait_for_last_messages(self)  # each restarts the timeout
         clock_of(secondary).expire(lambda: self.replica().get("state") == "peer-lost", "the heartbeat timeout")
 
     def claim(self, term: int) -> None:

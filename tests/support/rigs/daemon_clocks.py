@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.demo.rig import Daemon, Rig
 from tests.support.clock import SkippingClock, environment
-from tests.support.processes import WaitTimeoutError
+from tests.support.processes import WaitTimeoutError, until
 
-if TYPE_CHECKING:
-    from pathlib import Path
+CLOSE_WAIT = "08"  # the state in /proc/net/tcp of a connection that only the peer has closed
 
 
 class ClockedRig(Rig):
@@ -44,3 +43,14 @@ def expire(daemon: Daemon, state: str, *, since: int = 0) -> None:
 def heartbeat_ages(rig: Rig) -> dict[str, int]:
     """Return the ns since the secondary has received the last message of each guest, by UUID."""
     return {each["uuid"]: each["last_heartbeat_age_ns"] or 0 for each in rig.status("secondary").get("domains", ())}
+
+
+def wait_for_last_messages(rig: Rig) -> None:
+    """Wait until the secondary has read its dead peers' connections to the end."""
+    ports = tuple(f":{rig.ports[name]:04X}" for name in ("control", "bulk"))
+
+    def unread() -> bool:
+        rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()]
+        return any(row[1].endswith(ports) and row[3] == CLOSE_WAIT for row in rows)
+
+    until(lambda: not unread(), "the end of the closed connections")

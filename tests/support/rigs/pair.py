@@ -315,12 +315,17 @@ class Secondary:
     def expire(self, guest: Guest, *states: str) -> ReplicaStatus:
         """Expire the heartbeat timeout of this guest, and of no other. Then continue as wait()."""
         others = [driver._liveness for uuid, driver in self.service._drivers.items() if uuid != guest.info.uuid]
+        seen: list[ReplicaStatus] = []
+
+        def reached() -> bool:
+            seen.append(status := self.status(guest))
+            # A dead engine's last message may cancel the fence. The timeout must then expire again.
+            return status.state in states and "is reachable again" not in str(status.reason)
+
         self.clock.expire(
-            lambda: self.state(guest) in states,
-            f"the secondary in {' or '.join(states)}",
-            lambda: [each.message_age_ns or 0 for each in others],
+            reached, f"the secondary in {' or '.join(states)}", lambda: [each.message_age_ns or 0 for each in others]
         )
-        return self.wait(guest, *states)
+        return seen[-1]
 
     def drop_control_messages(self) -> None:
         """Drop them from now on. An engine's last heartbeat may follow expire(), and cancel an unfenced failover."""
