@@ -13,7 +13,7 @@ from typing import Any
 
 from checkpointd.util.spawn import module_command
 from tests.support.processes import TIMEOUT
-from tests.support.rigs.fork_server import MODULE_VARIABLE
+from tests.support.rigs.fork_server import MODULE_VARIABLE, running
 
 MODULE = "tests.integration.harness.test_fork_server"
 
@@ -63,6 +63,13 @@ def test_forked_process_inherits_the_same_as_an_executed_one(tmp_path: Path) -> 
         forked, executed = facts(), facts("env")
     assert (forked.pop("forked"), executed.pop("forked")) == (True, False)
     assert forked == executed
+
+
+def test_command_without_options_is_forked() -> None:
+    with subprocess.Popen(module_command("json.tool"), stdin=subprocess.PIPE) as process:
+        forked = running("json.tool")
+        process.kill()
+    assert process.pid in forked
 
 
 if __name__ == "__main__":

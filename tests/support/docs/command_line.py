@@ -49,4 +49,7 @@ def arguments_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
     formatter = parser._get_formatter()
     for action in parser._actions:
         if action.help is not argparse.SUPPRESS and not isinstance(action, argparse._SubParsersAction):
-            yield formatter._format_action_invocation(action), formatter._expand_help(action) if action.help else ""
+            syntax = formatter._format_action_invocation(action)
+            if action.option_strings:  # Python before 3.13 repeats the value after each name
+                syntax = ", ".join(action.option_strings) + syntax.rpartition(action.option_strings[-1])[2]
+            yield syntax, formatter._expand_help(action) if action.help else ""

@@ -110,7 +110,7 @@ def forking(constants: Mapping[str, float] = {}, setup: Sequence[Callable[[], No
         command = module_command(__name__, str(theirs.fileno()), json.dumps(constants), *names)
         server = subprocess.Popen(("env", *command), stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
     try:
-        with ours, patch("subprocess._fork_exec", partial(_fork_exec, ours, os.getpid())):
+        with ours, _redirected_to(ours):
             yield
     finally:
         server.kill()
@@ -137,6 +137,13 @@ def in_namespaces_of(pid: int) -> Iterator[None]:
 def running(module: str) -> set[int]:
     """Return the pids of all forked processes on this machine that run `module`."""
     return set(with_environment(f"{MODULE_VARIABLE}={module}"))
+
+
+@contextmanager
+def _redirected_to(server: socket.socket) -> Iterator[None]:
+    # Python 3.13 prefers posix_spawn(), which would bypass the server.
+    with patch.multiple(subprocess, _fork_exec=partial(_fork_exec, server, os.getpid()), _USE_POSIX_SPAWN=False):
+        yield
 
 
 def _fork_exec(server: socket.socket, client: int, *arguments: Any) -> int:
@@ -316,8 +323,8 @@ def main(client: str, constants: str, *setup: str) -> NoReturn:
     gc.freeze()  # so that a child's collections copy no pages
 
     request, server = _serve(socket.socket(fileno=int(client)))
-    subprocess._fork_exec = partial(_fork_exec, server, os.getpid())  # type: ignore[attr-defined]
-    _exit(_run(request))
+    with _redirected_to(server):
+        _exit(_run(request))
 
 
 if __name__ == "__main__":

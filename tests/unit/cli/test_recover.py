@@ -12,7 +12,7 @@ from checkpointd.hypervisor.xen.recovery import cleanup, engine_state
 from checkpointd.net import state as output_state
 from checkpointd.net import tc
 from checkpointd.net.state import OutputState, PluggedInterface
-from checkpointd.util.proc import HostIdentity, machine_boot
+from checkpointd.util.proc import HostIdentity, boot_id
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
 
 OTHER = "22345678-1234-4234-8234-123456789abc"
@@ -65,7 +65,7 @@ def test_recover_unplugs_output_only_if_allowed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The engine has detached cleanly, and has left no other state."""
-    dead = HostIdentity(machine_boot(), 2**22 + 1, 1)  # no pid is as high
+    dead = HostIdentity(boot_id(), 2**22 + 1, 1)  # no pid is as high
     gone = {"vif4.0": PluggedInterface(2**31 - 1, owns_clsact=True)}
     output_state.store(
         output_state.path_of(tmp_path, DOMID), OutputState(dead, UUID, "shop", DOMID, may_unplug=may_unplug, links=gone)

@@ -16,11 +16,11 @@ from checkpointd.net import state as output_state
 from checkpointd.net import tc
 from checkpointd.net.state import OutputState, PluggedInterface
 from checkpointd.util.errors import DomainBusyError, HypervisorError
-from checkpointd.util.proc import HostIdentity, identify, machine_boot
+from checkpointd.util.proc import HostIdentity, boot_id, identify
 from tests.support.fakes.file_domain import DOMID, UUID, FileDomain
 
 OTHER = "22345678-1234-4234-8234-123456789abc"
-DEAD = HostIdentity(machine_boot(), 2**22 + 1, 1)  # no pid is as high
+DEAD = HostIdentity(boot_id(), 2**22 + 1, 1)  # no pid is as high
 STATE = OutputState(DEAD, UUID, "shop", DOMID, may_unplug=False, links={"lo": PluggedInterface(1, owns_clsact=True)})
 
 
