@@ -94,10 +94,13 @@ def start_three(machines: Machines) -> str:
     for name in "abc":
         result = machines.setup(name)
         assert result.returncode == 0, result.stderr
+    for name in "abc":  # two make a quorum, and a member that is killed during its bootstrap may not start again
+        machines.request(name, name, etcd.get("/key"))
     return machines.request("a", "b", etcd.put("/key", b"old")).cluster_id
 
 
 @pytest.mark.slow
+@pytest.mark.expiring("cluster.etcd.TIMEOUT", after=10)  # a starting member may not reply; request() retries
 def test_three_members_start_from_bundles_and_accept_later_host(machines: Machines) -> None:
     cluster_id = start_three(machines)
     assert list(machines.directory.glob("out/*/token")) == []
