@@ -62,10 +62,12 @@ class _Backoff:
 
     until: int = 0
     delay: int = 0
+    repeated: bool = False  # the last failure has followed a recent one
     problem: Problem | None = None
 
     def fail(self, now: int, problem: Problem | None, first: int = BACKOFF_FIRST, limit: int = BACKOFF_MAX) -> None:
-        self.delay = min(2 * self.delay, limit) if self.is_recent(now) else first
+        self.repeated = self.is_recent(now)
+        self.delay = min(2 * self.delay, limit) if self.repeated else first
         self.until, self.problem = now + self.delay, problem
 
     def is_recent(self, now: int) -> bool:
@@ -647,7 +649,7 @@ class _GuestStep:
 
         def failed_until(host: Host) -> int:
             backoff = failures.get(host.id)
-            return backoff.until if backoff and backoff.delay > BACKOFF_FIRST and backoff.is_recent(self.now) else 0
+            return backoff.until if backoff and backoff.repeated and backoff.is_recent(self.now) else 0
 
         ready = (host for host in hosts if host.id not in failures or not self._is_before(failures[host.id].until))
         return sorted(ready, key=failed_until)

@@ -132,6 +132,20 @@ def test_engine_that_keeps_exiting_loses_its_standby() -> None:
     assert first_action(current, reconciler, now)[0] == a.StoreIntent(UUID, 6)
 
 
+def test_standby_that_has_failed_twice_comes_last_although_its_backoff_has_passed() -> None:
+    """On a busy host, a change of the term takes longer than the first back-offs."""
+    reconciler, now, chosen = Reconciler(), 0, []
+    for term in (5, 7):
+        record = replace(PAIRED, term=term)
+        failed = with_peer(view(record, output_blocked=True), B, stored=StoredRecord(B.id, record))
+        assert first_action(failed, reconciler, now)[0] == a.StoreIntent(UUID, term + 1)
+        alone = view(replace(PAIRED, term=term + 1, standby=None))
+        action, now = first_action(alone, reconciler, now + r.BACKOFF_FIRST)
+        assert isinstance(action, a.PrepareStandby)
+        chosen.append(action.host)
+    assert chosen == [B, C]
+
+
 def test_dead_engine_without_quorum_is_restarted_in_its_term() -> None:
     current = replace(view(PAIRED, output_blocked=True), quorum=False, peers={})
     assert first_action(current) == (a.StartEngine(UUID, SPEC), 0)
