@@ -27,7 +27,6 @@ LONG = 120.0  # s; longer than a test waits for a condition, so a test that depe
 
 LENGTHENED = {
     "block.nbd_server": ("READY_TIMEOUT", "RECONNECT_TIMEOUT", "RESTART_GRACE", "RING_FULL_TIMEOUT"),
-    "cli.cluster_commands": ("LOG_PROGRESS_EVERY",),
     "cli.diagnose": ("PROGRAM_TIMEOUT",),
     "cli.disk_online": ("CAPACITY_TIMEOUT",),
     "cli.progress": ("CLOSE_TIMEOUT",),
