@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import shutil
+import signal
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,10 @@ def pytest_configure() -> None:
     os.environ[paths.CONFIG_VARIABLE] = os.devnull
     paths.CONFIG_FILE = paths.CONFIG_FILE.with_name("checkpointd-tests") / "missing.toml"
     os.environ["PYTHONPATH"] = str(ROOT)  # helpers that run as processes import tests.support
+    # nohup and a script's `&` ignore these. Child processes would inherit that, but they inherit no handler.
+    for number in (signal.SIGHUP, signal.SIGINT):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
     malloc.retain_freed_memory()  # as the daemons do, whose services run in this process
     free_port()  # reserves this process's block, which takes a descriptor
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
