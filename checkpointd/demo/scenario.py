@@ -33,7 +33,6 @@ FATAL_PART = 80
 CTRL_C = 1.0
 ROW_EVERY = 0.5  # s
 AFTERWARDS = 3.0  # s of service on the secondary before the verification
-DESTROY_TIMEOUT = 10.0  # s; destroying a guest takes milliseconds on an idle machine
 
 
 class DemoError(CheckpointdError):
@@ -154,14 +153,6 @@ def _boot_from_disk(rig: Rig, info: DomainInfo, memory: str) -> None:
     """Destroy the guest on the secondary, and boot it from the disk there."""
     hypervisor = EmbeddedHypervisor("secondary", rig.run_dir)
     toolstack.destroy(hypervisor.find(domid=DOMID))
-    deadline = time.monotonic() + DESTROY_TIMEOUT
-    while hypervisor.domains():
-        if time.monotonic() > deadline:
-            raise DemoError(
-                "The guest was destroyed, but its host process has not exited. Report this as a bug, with the "
-                "archive from `checkpointd diagnose`."
-            )
-        time.sleep(0.01)
     options = ("--namespace", "secondary", "--uuid", info.uuid, "--listen", str(info.config["address"]))
     rig.guest_is_up(rig.guest(DOMID, "--memory", memory, "--disk", DISK, *options))
 

@@ -271,15 +271,14 @@ class EmbeddedHypervisor:
 
     def remove(self, uuid: str) -> None:
         """See Hypervisor. A host that is hung, or waits at the start gate, is killed."""
-        graces = {last.host: 0.0} if (last := read_last_domains(self.namespace).get(uuid)) else {}
+        hosts = {last.host} if (last := read_last_domains(self.namespace).get(uuid)) else set()
         for info in self.domains():
             if info.uuid == uuid:
-                graces[info.host] = 0.0
+                hosts.add(info.host)
                 with suppress(HypervisorError):
                     toolstack.destroy(info, DESTROY_GRACE)
-                    graces[info.host] = DESTROY_GRACE
-        for host, grace in graces.items():
-            if not kill_and_wait(host, KILL_TIMEOUT, grace) and is_alive(host):
+        for host in hosts:
+            if not kill_and_wait(host, KILL_TIMEOUT) and is_alive(host):
                 raise HypervisorError(
                     f"The guest's host (pid {host.pid}) has not exited {KILL_TIMEOUT:g} s after SIGKILL. Check the "
                     "kernel log."

@@ -15,7 +15,7 @@ from checkpointd.hypervisor.embedded import protocol
 from checkpointd.hypervisor.embedded.domain_dir import read_domains
 from checkpointd.util import codec
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.proc import is_stopped
+from checkpointd.util.proc import ProcessWatch, is_stopped
 from checkpointd.util.spawn import last_message, module_command, start_detached
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 BALLOON_BATCH = 4096  # pfns per request: less than 48 KiB of JSON, which is within MESSAGE_MAX
 BOOT_TIMEOUT = 60.0  # s; a host starts within a second, unless the start gate waits for an unreachable peer
 BOOT_POLL = 0.02  # s; a new domain raises no event
+EXIT_TIMEOUT = 30.0  # s; a host syncs its disk, of at most 1 GiB, before it exits
 _PERSISTENT = (".disk", ".inputs")  # the files of a namespace that survive a power failure
 
 
@@ -171,9 +172,17 @@ def unpause(info: DomainInfo) -> None:
     _request(info, {"op": "unpause"}, protocol.TIMEOUT)
 
 
-def destroy(info: DomainInfo, timeout: float = protocol.TIMEOUT) -> None:
-    """Destroy the guest. When this returns, the guest has stopped, and its host is about to exit."""
-    _request(info, {"op": "destroy"}, timeout)
+def destroy(info: DomainInfo, timeout: float = EXIT_TIMEOUT) -> None:
+    """Destroy the guest, and wait at most `timeout` s until its host has exited. Only then are its domid, its address
+    and its disk free. A host in another container is not awaited. Raises HypervisorError.
+    """
+    with closing(ProcessWatch(info.host)) as host:
+        _request(info, {"op": "destroy"}, min(timeout, protocol.TIMEOUT))
+        if host.gone(timeout) is False:
+            raise HypervisorError(
+                f"{info.name} has stopped, but its host (pid {info.host.pid}) has not exited within {timeout:g} s, so "
+                "the guest cannot start again. Check the storage of the run directory."
+            )
 
 
 def balloon_out(info: DomainInfo, pfns: Sequence[int], timeout: float = protocol.TIMEOUT) -> int:

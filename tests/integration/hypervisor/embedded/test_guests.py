@@ -22,6 +22,7 @@ from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.stream.writer import write_image
 from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
+from checkpointd.util.proc import is_alive
 from tests.support.fakes.plain_bitmap import PlainBitmap
 from tests.support.processes import until
 from tests.support.rigs.embedded_guests import capture, client_of
@@ -88,6 +89,15 @@ def test_guest_destroyed_during_ended_is_not_reported_as_host_lost(
     with closing(primary.hypervisor.attach(info.domid)) as engine, monkeypatch.context() as patched:
         patched.setattr("checkpointd.hypervisor.embedded.domain.lib", Between())
         assert engine.ended() is EndReason.DESTROYED
+
+
+@pytest.mark.parametrize("disk", [0, 1 << 20])
+def test_destroy_returns_once_the_domid_and_the_disk_are_free(primary: Side, disk: int) -> None:
+    """The domain is no longer listed before its host has synced and closed the disk."""
+    info = primary.guest(domid=4, disk=disk)
+    toolstack.destroy(info)
+    assert not is_alive(info.host)
+    assert primary.guest(domid=4, disk=disk, uuid=info.uuid, address=info.config["address"]).domid == 4
 
 
 def test_several_guests_run_independently(primary: Side, transports: list[UdpTransport]) -> None:
