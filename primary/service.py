@@ -20,12 +20,12 @@ from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.primary.checkpointer import Checkpointer
-from checkpointd.primary.colo.driver import ColoDriver
+from checkpointd.primary.colo_driver import ColoDriver
 from checkpointd.primary.colo.problems import VM_LOST
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
@@ -49,9 +49,9 @@ from checkpointd.wire import messages
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from checkpointd.block.io_stall import Stall
-    from checkpointd.block.open_volume import OpenVolume
-    from checkpointd.block.tracking.evidence import ContentReport, Extents
+    from checkpointd.devices.block.io_stall import Stall
+    from checkpointd.devices.block.open_volume import OpenVolume
+    from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
     from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.ha.fencing.base import Fence

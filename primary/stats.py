@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.daemon.status import PrimaryStatus, ScrubStatus
     from checkpointd.native import CaptureResult, MappingStats
-    from checkpointd.net.base import OutputStats
+    from checkpointd.devices.net.base import OutputStats
 
 log = logging.getLogger(__name__)
 

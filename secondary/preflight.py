@@ -8,14 +8,15 @@ import time
 from typing import TYPE_CHECKING
 
 import checkpointd
-from checkpointd.block.superblock import journal_of
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.ha import arbiter, containment
+from checkpointd.ha import start_rules
+from checkpointd.ha import containment
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
-from checkpointd.net import shared_link
+from checkpointd.devices.net import shared_link
 from checkpointd.secondary.guest.context import ReplicaFacts
 from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -89,7 +90,7 @@ def answer(
         )
         capacity = Capacity(available_memory(), 0)
     overwrite = _check_overwrite(check, options, hypervisor, facts)
-    split_brain = overwrite if overwrite and overwrite.code == arbiter.RefusalCode.SPLIT_BRAIN else None
+    split_brain = overwrite if overwrite and overwrite.code == start_rules.RefusalCode.SPLIT_BRAIN else None
     fence, fence_detail = _check_fence(check, options, hypervisor, address)
     return CheckReply(
         release=checkpointd.__version__,
@@ -127,14 +128,14 @@ def _check_overwrite(
     """Check that a session could overwrite this host's copy of the guest."""
     source = Lineage(check.generations, check.domain)
     if facts.lineage and (reason := containment.compare_memory(facts.lineage, source)):
-        return arbiter.split_brain(check.name, reason, "its memory")
+        return start_rules.split_brain(check.name, reason, "its memory")
     host = HostIdentity(check.boot_id, 0, 0)
     info = DomainInfo(check.uuid, 0, check.name, 0, 0, hypervisor.name, host, {"xl": check.config or "{}"}, check.disks)
     records = hypervisor.records(options.state_dir)
     try:
         OverwriteCheck(records, hypervisor, check.uuid).check(info, source, facts.disks)
     except SplitBrainError as error:
-        return Problem(arbiter.RefusalCode.SPLIT_BRAIN, str(error))
+        return Problem(start_rules.RefusalCode.SPLIT_BRAIN, str(error))
     except CheckpointdError as error:
         return Problem("disks-unusable", str(error))
     return None

@@ -24,8 +24,9 @@ from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.crash_report import CrashReport
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
-from checkpointd.ha import arbiter, containment, permits
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha import start_rules
+from checkpointd.ha import containment, permits
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Lineage, Ownership
@@ -45,7 +46,7 @@ from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
-from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.util import codec, failpoints
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, UsageError
@@ -526,12 +527,12 @@ class SecondaryService:
             record = self._records.load(request.uuid)
         except StateError as error:
             log.error("%s: Objecting to a start of the guest on its other host. %s", request.uuid, error)
-            respond(messages.StartReply(arbiter.unreadable_record(request.uuid, term=request.cluster_term)))
+            respond(messages.StartReply(start_rules.unreadable_record(request.uuid, term=request.cluster_term)))
             return
         source = Lineage(request.generations, request.domain)
         comparison = containment.compare(record, volumes, source, request.content or {})
         driver = self._follow(record)
-        refusal = arbiter.objection(
+        refusal = start_rules.objection(
             record,
             comparison,
             running=running is not False,

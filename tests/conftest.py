@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.daemon import malloc, paths
-from checkpointd.demo.ports import free_port
+from deploy.demos.ports import free_port
 from tests.support import ROOT, timeouts
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import PROTECTED_STATES, GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
-from checkpointd.ha import arbiter
+from checkpointd.ha import start_rules
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import codec, selector
 from checkpointd.util.codec import serializable
@@ -80,7 +80,7 @@ class HostOverview:
             and not any(daemon.error for daemon in self.daemons)
             and not any(guest.not_ready or self.needs_primary(guest) for guest in guests_of(self.daemons))
             and not self.blocked_guests
-            and not any(guest.problem.code == arbiter.RefusalCode.SPLIT_BRAIN for guest in self.locked_guests)
+            and not any(guest.problem.code == start_rules.RefusalCode.SPLIT_BRAIN for guest in self.locked_guests)
         )
 
     def needs_primary(self, guest: GuestStatus) -> bool:
@@ -242,7 +242,7 @@ def _locked_guests(state_dir: Path, daemons: Iterable[DaemonStatus]) -> list[Uns
         for record in (record for records in OwnershipStore.all_in(state_dir) for record in records.records()):
             problem = record.conflict
             if problem is None and record.volumes and record.uuid not in served and record.cluster is None:
-                problem = arbiter.may_start(record, arbiter.StartAttempt(""), None)
+                problem = start_rules.may_start(record, start_rules.StartAttempt(""), None)
             if problem is not None:
                 found.append(UnservedGuest(record.uuid, record.name, None, problem))
     return found

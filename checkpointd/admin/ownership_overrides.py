@@ -13,11 +13,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.evidence import Integrity
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.daemon.history import utc
-from checkpointd.ha import arbiter, permits, start_gate
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha import start_rules
+from checkpointd.ha import permits, start_gate
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Side, VolumeContent, VolumeRecord
 from checkpointd.ha.store import DamagedRecordError, OwnershipStore
 from checkpointd.hypervisor.factory import choose_hypervisor
@@ -139,7 +140,7 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         f"`checkpointd standalone {guest.quoted} --force`."
     )
     for probe in start_gate.probe_paths(paths):
-        if arbiter.integrity_of(record, probe) is Integrity.MODIFIED:
+        if start_rules.integrity_of(record, probe) is Integrity.MODIFIED:
             raise VolumeError(
                 f"{probe.path} is not the volume that holds the replica of {guest.quoted}. Nothing was changed. Put "
                 f"the right volume back. {otherwise}"
@@ -240,7 +241,7 @@ def _mismatch(record: Ownership, volumes: Sequence[VolumeProbe], objection: Prob
     if not record.generations:
         return "the record does not describe them"
     for probe in volumes:
-        match arbiter.integrity_of(record, probe):
+        match start_rules.integrity_of(record, probe):
             case Integrity.MODIFIED:
                 return f"{probe.path} was replaced or modified"
             case Integrity.UNKNOWN:
@@ -341,7 +342,7 @@ def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
             f"{guest.quoted} is running on this host as domain {running[1].domid}. Nothing was changed. Shut it down "
             "first."
         )
-    refusal = start_gate.check(guest.records, record, arbiter.StartAttempt(""), run_dir)
+    refusal = start_gate.check(guest.records, record, start_rules.StartAttempt(""), run_dir)
     if refusal and refusal.code not in (RefusalCode.VOLUME_CHANGED, RefusalCode.PEER_UNVERIFIED):
         raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.bench import compare_downtime, domain, runner
-from checkpointd.bench.guest import Target
+from checkpointd.admin.bench import compare_downtime, domain, runner
+from checkpointd.admin.bench.guest import Target
 from checkpointd.cli import arguments
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.preflight.result import CheckResult
+    from checkpointd.primary.preflight.result import CheckResult
 
 SCHEMA = 2  # of --json; increases when a field is removed or changes its meaning
 
@@ -42,8 +42,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     parsed = options.load(PrimaryOptions, args)
-    from checkpointd.preflight.gather import gather  # imported late, so that invalid options are reported quickly
-    from checkpointd.preflight.local_checks import exit_code, run_checks
+    from checkpointd.primary.preflight.gather import gather  # imported late, so that invalid options are reported quickly
+    from checkpointd.primary.preflight.local_checks import exit_code, run_checks
 
     defaults = PrimaryOptions()
     membership = Membership.load(parsed.state_dir) if parsed.secondary == defaults.secondary else None

@@ -11,8 +11,8 @@ from typing import Final
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster import etcd, rpc
-from checkpointd.cluster.commands import hosts, recovery
-from checkpointd.cluster.commands.client import ClusterClient
+from checkpointd.admin.cluster import hosts, recovery
+from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cluster.local import services
 from checkpointd.cluster.local.services import AGENT_UNIT
 from checkpointd.cluster.membership import Membership
@@ -126,7 +126,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _certificates(args: argparse.Namespace) -> int:
-    from checkpointd.cluster.commands import bundles  # imported late, because only this command needs cryptography
+    from checkpointd.admin.cluster import bundles  # imported late, because only this command needs cryptography
 
     machines = [bundles.Machine.parse(text) for text in args.machines]
     written = bundles.write(args.out, machines)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator
 
-    from checkpointd.cluster.commands.operations import Operations
+    from checkpointd.admin.cluster.guest_commands import Operations
 
 LOG_PROGRESS_EVERY: Final = 5.0  # s between two lines of progress if the output is no terminal
 
@@ -38,8 +38,8 @@ def operations(args: argparse.Namespace) -> Iterator[Operations]:
 
     membership = Membership.require(args.state_dir)
     # Imported late, because only a member needs the etcd client.
-    from checkpointd.cluster.commands.client import ClusterClient
-    from checkpointd.cluster.commands.operations import Operations
+    from checkpointd.admin.cluster.client import ClusterClient
+    from checkpointd.admin.cluster.guest_commands import Operations
     from checkpointd.cluster.store import COMMAND_PATIENCE
 
     console = Console()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from checkpointd.cli import arguments
-from checkpointd.ha import arbiter
+from checkpointd.ha import start_rules
 from checkpointd.ha.store import OwnershipStore
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def _list(state_dir: Path) -> None:
             )
             for volume in record.volumes:
                 print(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
-            if refusal := arbiter.may_start(record, arbiter.StartAttempt(""), None):
+            if refusal := start_rules.may_start(record, start_rules.StartAttempt(""), None):
                 print(f"  {refusal}")
 
 

@@ -84,7 +84,7 @@ def resize(run_dir: Path, guest: str) -> int:
     The guest's primary, if it has one, ends its session, grows the disks, and starts a new session. Raises
     VolumeSizeError, with nothing changed, if a volume of the secondary is too small; HypervisorError; DaemonError.
     """
-    from checkpointd.block import resize as disks  # imported late, because `freeze` works without Xen
+    from checkpointd.devices.block import resize as disks  # imported late, because `freeze` works without Xen
 
     primary = daemons.find(run_dir, PrimaryStatus, guest)
     uuid = primary[1].uuid if primary else _xen_uuid(run_dir, guest)
@@ -144,7 +144,7 @@ def _wait(condition: Callable[[], bool], timeout: float) -> bool:
 
 def _xen_uuid(run_dir: Path, guest: str) -> str:
     """Return the UUID of the Xen domain that `guest` selects, or `guest` itself if there is none."""
-    from checkpointd.hypervisor.xen import versions
+    from checkpointd.hypervisor.xen.core import versions
 
     if not versions.is_dom0():
         return guest

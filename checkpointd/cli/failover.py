@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
-from checkpointd.cluster.commands.overrides import override
+from checkpointd.admin.cluster.overrides import override
 
 if TYPE_CHECKING:
     import argparse

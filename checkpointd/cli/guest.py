@@ -259,7 +259,7 @@ def _compare_stream(memory: ReplayedGuest, path: Path) -> MemoryDiff:
     """Compare the computed memory with an image in Xen's stream format. The stream lists the pages that exist, so a
     page that only one of the two has is a difference, too.
     """
-    from checkpointd.stream.image import read_image
+    from checkpointd.wire.stream.image import read_image
 
     image = bytearray(memory.nr_pfns * PAGE_SIZE)
     populated = bytearray((memory.nr_pfns + 63) // 64 * 8)

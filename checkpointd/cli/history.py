@@ -60,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _show_cluster(args: argparse.Namespace, membership: Membership, local: Sequence[StateChange]) -> None:
-    from checkpointd.cluster.commands.client import (
+    from checkpointd.admin.cluster.client import (
         ClusterClient,  # imported late, because only a member needs the etcd client
     )
 

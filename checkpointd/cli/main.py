@@ -47,7 +47,6 @@ COMMANDS = {
     "save": "save a running guest to a file",
     "stream": "show, verify and copy files in Xen's migration stream format",
     "guest": "run an embedded guest, which does not need Xen",
-    "demo": "protect a guest, kill its host, and verify that nothing was lost",
     "bench": "measure the overhead of protection",
 }
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from checkpointd.cli import arguments
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate
-from checkpointd.hypervisor.xen import versions
+from checkpointd.hypervisor.xen.core import versions
 from checkpointd.util.errors import UsageError
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def run(args: argparse.Namespace) -> int:
     if args.hypervisor == "embedded" or (args.hypervisor == "auto" and not versions.is_dom0()):
         print("Nothing to recover: the host process of an embedded guest resumes it automatically.")
         return 0
-    from checkpointd.block.nbd_server import detach_unserved
+    from checkpointd.devices.block.nbd_server import detach_unserved
     from checkpointd.hypervisor.xen.recovery import engine_state, unplug
     from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
 

@@ -69,7 +69,7 @@ MIN_BUFFER = 1 << 20  # bytes
 def run(args: argparse.Namespace) -> int:
     if args.checkpoint_buffer < MIN_BUFFER:
         raise UsageError("--checkpoint-buffer must be at least 1MiB.")
-    from checkpointd.snapshot.save import AfterSave, SaveOptions, run_save
+    from checkpointd.admin.snapshot.save import AfterSave, SaveOptions, run_save
 
     after = AfterSave.PAUSE if args.pause else AfterSave.DESTROY if args.destroy else AfterSave.RUN
     wanted = SaveOptions(

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from checkpointd.admin.daemons import HostOverview, UnservedGuest
-    from checkpointd.cluster.commands.client import ClusterClient
+    from checkpointd.admin.cluster.client import ClusterClient
     from checkpointd.cluster.summary import ClusterSummary
     from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, ReplicaDiskStatus
 
@@ -105,7 +105,7 @@ def run(args: argparse.Namespace) -> int:
     membership = Membership.load(args.state_dir)
     if membership is None:
         return _run_on_pair(args)
-    from checkpointd.cluster.commands.client import (
+    from checkpointd.admin.cluster.client import (
         ClusterClient,  # imported late, because only a member needs the etcd client
     )
 

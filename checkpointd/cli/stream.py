@@ -11,13 +11,14 @@ import sys
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from checkpointd.stream import bodies, files
-from checkpointd.stream.convert import Converter
-from checkpointd.stream.libxl import LibxlHeader, LibxlType, XlHeader
-from checkpointd.stream.reader import BrokenStreamError, Content, Record, StreamReader
-from checkpointd.stream.records import PFN_MASK, DomainHeader, DomainType, ImageHeader, Layer, PageType, RecordType
-from checkpointd.stream.verify import Shape, Verifier, VerifyReport, verify
-from checkpointd.stream.writer import encode
+from checkpointd.wire.stream import file_io
+from checkpointd.wire.stream import bodies
+from checkpointd.wire.stream.convert import Converter
+from checkpointd.wire.stream.libxl import LibxlHeader, LibxlType, XlHeader
+from checkpointd.wire.stream.reader import BrokenStreamError, Content, Record, StreamReader
+from checkpointd.wire.stream.records import PFN_MASK, DomainHeader, DomainType, ImageHeader, Layer, PageType, RecordType
+from checkpointd.wire.stream.verify import Shape, Verifier, VerifyReport, verify
+from checkpointd.wire.stream.writer import encode
 from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def run_verify(path: str, *, as_json: bool) -> int:
-    report = verify(files.read_chunks(path))
+    report = verify(file_io.read_chunks(path))
     if as_json:
         findings = [
             {
@@ -156,7 +157,7 @@ def run_show(path: str, *, as_json: bool) -> int:
     pages = 0
     broken = None
     try:
-        for chunk in files.read_chunks(path):
+        for chunk in file_io.read_chunks(path):
             for event in reader.feed(chunk):
                 verifier.event(event)
                 position, details = event.position, describe(event.content)
@@ -306,9 +307,9 @@ def text_of(details: dict[str, object]) -> str:
 
 def run_copy(source: str, target: str, version: int | None) -> int:
     reader, verifier, converter = StreamReader(), Verifier(), Converter(version)
-    with files.replacing(target) as sink:
+    with file_io.replacing(target) as sink:
         try:
-            for chunk in files.read_chunks(source):
+            for chunk in file_io.read_chunks(source):
                 for event in reader.feed(chunk):
                     verifier.event(event)
                     for content in converter.convert(event.content):

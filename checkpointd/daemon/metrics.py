@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
     from checkpointd.native import CaptureResult, MappingStats
-    from checkpointd.net.base import OutputStats
+    from checkpointd.devices.net.base import OutputStats
 
 
 # Buckets in seconds. The phases of a pause take tens of microseconds, the pause itself 0.5 ms to 1 s. Steps of 2 to 2.5

@@ -17,14 +17,14 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from checkpointd.block.tracking.evidence import NO_EVIDENCE, Integrity
+from checkpointd.devices.block.tracking.write_evidence import NO_EVIDENCE, Integrity
 from checkpointd.ha.ownership import TRACKED, VolumeContent, origin_of
 from checkpointd.util.domain_info import GENERATIONS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from checkpointd.block.tracking.evidence import ContentReport, Extents, VolumeEvidence
+    from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents, VolumeEvidence
     from checkpointd.ha.ownership import Lineage, Ownership
 
 

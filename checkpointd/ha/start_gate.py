@@ -14,11 +14,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block import volume as volumes
-from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.evidence import INTACT, ContentReport, Extents, Integrity, Reading
-from checkpointd.ha import arbiter, permits
-from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.devices.block import volume as volumes
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.write_evidence import INTACT, ContentReport, Extents, Integrity, Reading
+from checkpointd.ha import start_rules
+from checkpointd.ha import permits
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
 from checkpointd.util.domain_info import identity_of
@@ -28,7 +29,7 @@ from checkpointd.util.problem import Problem
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from checkpointd.block.open_volume import OpenVolume
+    from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.util.domain_info import DomainInfo
@@ -142,8 +143,8 @@ def check(
 ) -> Problem | None:
     """Return why the guest may not start; None: it may. Queries the peer if necessary, and changes nothing."""
     refusal = _check_locally(records, record, start, run_dir)
-    if refusal is None and arbiter.must_query_peer(record, start):
-        return arbiter.may_start(
+    if refusal is None and start_rules.must_query_peer(record, start):
+        return start_rules.may_start(
             record, start, query_peer(records, record, {each.disk: Path(each.path) for each in start.volumes})
         )
     return refusal
@@ -152,11 +153,11 @@ def check(
 def _check_locally(
     records: OwnershipStore, record: Ownership, start: StartAttempt, run_dir: Path | None
 ) -> Problem | None:
-    refusal = arbiter.may_start(record, start, None)
+    refusal = start_rules.may_start(record, start, None)
     # The domain of a failover needs no permit: its record proves that no other host can run the guest.
     if refusal or record.cluster is None or start.incoming:
         return refusal
-    return None if run_dir and permits.is_permitted(records, run_dir, record) else arbiter.no_permit(record)
+    return None if run_dir and permits.is_permitted(records, run_dir, record) else start_rules.no_permit(record)
 
 
 def wait(
@@ -185,7 +186,7 @@ def admit_boot_loader(records: OwnershipStore, path: Path) -> None:
     as pygrub only reads the volume, before there is a domain.
     """
     for record in owners_of(records, volumes.identity(path)):
-        if refusal := arbiter.may_start(record, StartAttempt(""), None):
+        if refusal := start_rules.may_start(record, StartAttempt(""), None):
             raise OwnershipError(str(refusal))
 
 
@@ -196,11 +197,11 @@ def adopted(record: Ownership, info: DomainInfo, disks: Sequence[VolumeProbe]) -
     lost. If the gate would have refused it, it begins an unrelated history, which can overwrite no other copy.
     """
     start = StartAttempt(identity_of(info), disks)
-    return _started(record, info.name, start, trusted=arbiter.may_start(record, start, None) is None)
+    return _started(record, info.name, start, trusted=start_rules.may_start(record, start, None) is None)
 
 
 def _started(record: Ownership, name: str, start: StartAttempt, *, trusted: bool) -> Ownership:
-    inherit = trusted and all(arbiter.integrity_of(record, probe) is Integrity.INTACT for probe in start.volumes)
+    inherit = trusted and all(start_rules.integrity_of(record, probe) is Integrity.INTACT for probe in start.volumes)
     attached = (VolumeRecord(probe.path, probe.identity, VolumeContent.GUEST, probe.disk) for probe in start.volumes)
     return replace(record.without_replica().started(start.domain, attached, inherit=inherit), name=name)
 
@@ -359,7 +360,7 @@ def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) ->
     """
 
     def without(other: Ownership) -> Ownership:
-        if refusal := arbiter.no_permit(other) if other.cluster else check(records, other, StartAttempt("")):
+        if refusal := start_rules.no_permit(other) if other.cluster else check(records, other, StartAttempt("")):
             raise VolumeError(
                 f"{probe.path} belongs to the guest with the UUID {other.uuid}. (If that is the same guest, its "
                 f"configuration needs `uuid`.) {refusal}"

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.statx import file_id
+from checkpointd.devices.block.statx import file_id
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.util import codec
 from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from checkpointd.block.io_stall import Stall
-    from checkpointd.block.open_volume import OpenVolume
-    from checkpointd.block.overlay import DiskOverlay
-    from checkpointd.block.tracking.tracker import Tracker
+    from checkpointd.devices.block.io_stall import Stall
+    from checkpointd.devices.block.open_volume import OpenVolume
+    from checkpointd.devices.block.overlay import DiskOverlay
+    from checkpointd.devices.block.tracking.tracker import Tracker
     from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.fencing.base import Fence
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.native import Bitmap
     from checkpointd.native.write_log import WriteLog
-    from checkpointd.net.base import OutputBuffer
-    from checkpointd.net.packets import Packet
+    from checkpointd.devices.net.base import OutputBuffer
+    from checkpointd.devices.net.packets import Packet
     from checkpointd.util.problem import Problem
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import End, Invalidate

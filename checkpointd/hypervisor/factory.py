@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import UnsafeOptions
-from checkpointd.hypervisor.xen import versions
+from checkpointd.hypervisor.xen.core import versions
 
 if TYPE_CHECKING:
     from pathlib import Path

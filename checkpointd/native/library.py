@@ -34,7 +34,7 @@ __all__ = [
 PAGE_SIZE = 4096  # bytes, CK_PAGE_SIZE
 MAX_PFNS = 1 << 40  # 2^52 bytes, the physical address limit of x86
 SIMD_ENVIRONMENT = "CHECKPOINTD_SIMD"
-SOURCES = Path(__file__).parent.with_name("csrc")  # absent from an installed wheel
+SOURCES = Path(__file__).with_name("csrc")  # absent from an installed wheel
 
 
 def check_up_to_date(module: str, compiled: str, *paths: Path) -> None:

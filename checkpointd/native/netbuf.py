@@ -61,11 +61,11 @@ class NetBuffer:
         lib.ck_netbuf_remove(self._netbuf, self._numbers.pop(name))
 
     def set_mirror(self, fd: int | None) -> None:
-        """Close the mirror socket, if any, and take ownership of `fd` (net/packet_mirror.py)."""
+        """Close the mirror socket, if any, and take ownership of `fd` (devices/net/packet_mirror.py)."""
         lib.ck_netbuf_set_mirror(self._netbuf, -1 if fd is None else fd)
 
     def set_capture(self, name: str, fd: int | None) -> None:
-        """Close the capture socket of an interface, if any, and take ownership of `fd` (net/packet_socket.py). Its
+        """Close the capture socket of an interface, if any, and take ownership of `fd` (devices/net/packet_socket.py). Its
         frames are mirrored as input. Raises KeyError.
         """
         lib.ck_netbuf_set_capture(self._netbuf, self._numbers[name], -1 if fd is None else fd)
@@ -79,7 +79,7 @@ class NetBuffer:
         lib.ck_netbuf_release(self._netbuf, closed)
 
     def release_frames(self, output_epoch: int, count: int) -> None:
-        """See OutputBuffer.release_frames() in net/base.py."""
+        """See OutputBuffer.release_frames() in devices/net/base.py."""
         lib.ck_netbuf_release_frames(self._netbuf, output_epoch, count)
 
     def unplug(self) -> None:
@@ -87,7 +87,7 @@ class NetBuffer:
         lib.ck_netbuf_unplug(self._netbuf)
 
     def fileno(self) -> int:
-        """See OutputBuffer.fileno() in net/base.py."""
+        """See OutputBuffer.fileno() in devices/net/base.py."""
         return lib.ck_netbuf_pending_fd(self._netbuf)
 
     def dropped(self) -> dict[str, int]:

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeAlias
 
-from checkpointd.block.tracking import baseline
-from checkpointd.block.tracking.baseline import Baseline, SyncPoints
-from checkpointd.block.tracking.evidence import SAMPLE_BYTES, ContentReport, Reading
+from checkpointd.devices.block.tracking import baseline
+from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.devices.block.tracking.write_evidence import SAMPLE_BYTES, ContentReport, Reading
 from checkpointd.util import codec
 from checkpointd.util.codec import (
     PRINTABLE,

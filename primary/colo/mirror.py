@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 import zmq
 
-from checkpointd.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
-from checkpointd.primary.colo.waiting_frames import WaitingFrames
+from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
+from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.wake import Wake
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import socket
     from collections.abc import Callable
 
-    from checkpointd.primary.colo.waiting_frames import Releases, WaitingFrame
+    from checkpointd.primary.colo.pending_output import Releases, WaitingFrame
     from checkpointd.util.clock import Clock
     from checkpointd.wire.mirror_client import MirrorLink
 

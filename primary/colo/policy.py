@@ -30,7 +30,7 @@ from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.wire.messages import SecondaryVmState
 
 if TYPE_CHECKING:
-    from checkpointd.primary.colo.waiting_frames import Releases
+    from checkpointd.primary.colo.pending_output import Releases
     from checkpointd.util.problem import Problem
     from checkpointd.wire.messages import ColoReport
 

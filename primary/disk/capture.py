@@ -7,7 +7,7 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.block.out_of_sync import OutOfSync, RegionRange
+from checkpointd.devices.block.out_of_sync import OutOfSync, RegionRange
 from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch, extents
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.rate_limit import ResyncRateLimit

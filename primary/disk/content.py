@@ -12,8 +12,8 @@ from checkpointd.wire.messages import ContentReply
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from checkpointd.block.open_volume import OpenVolume
-    from checkpointd.block.tracking.evidence import ContentReport, Extents
+    from checkpointd.devices.block.open_volume import OpenVolume
+    from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import Domain
     from checkpointd.wire.messages import ContentRequest

@@ -10,7 +10,7 @@ from checkpointd.primary.machine import problems
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from checkpointd.block.open_volume import OpenVolume
+    from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)

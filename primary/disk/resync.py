@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.out_of_sync import RegionRange, ranges_of
+from checkpointd.devices.block.out_of_sync import RegionRange, ranges_of
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.util.errors import HypervisorError
 

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 INTERVAL: Final = 1.0  # s between two comparisons
 BATCH: Final = 8  # regions per comparison: 3.6 hours for 100 GiB, and 1% of a slow disk's throughput
-# s until a mismatch is checked again. A write waits for up to 30 s to be logged (block/nbd_device.py).
+# s until a mismatch is checked again. A write waits for up to 30 s to be logged (devices/block/nbd_device.py).
 RECHECK_DELAY: Final = 45.0
 
 

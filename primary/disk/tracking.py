@@ -20,16 +20,16 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from checkpointd.block.tracking.baseline import REGION_BYTES, SyncPoints, difference, region_count
-from checkpointd.block.tracking.change_log import SAMPLES_MAX
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, SyncPoints, difference, region_count
+from checkpointd.devices.block.tracking.change_log import SAMPLES_MAX
 from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from checkpointd.block.tracking.baseline import Baseline
-    from checkpointd.block.tracking.evidence import ExtentSample
-    from checkpointd.block.tracking.tracker import Tracker
+    from checkpointd.devices.block.tracking.baseline import Baseline
+    from checkpointd.devices.block.tracking.write_evidence import ExtentSample
+    from checkpointd.devices.block.tracking.tracker import Tracker
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from checkpointd.util.problem import Problem
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from checkpointd.block.io_stall import Stall
+    from checkpointd.devices.block.io_stall import Stall
     from checkpointd.hypervisor.base import EndReason
 
 # ns; output counts as blocked after this delay, or after three intervals if that is longer.

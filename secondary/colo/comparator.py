@@ -12,8 +12,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
-from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.net.packets import RST, SYN, Datagram, Packet, Purpose, Segment, Station
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packets import RST, SYN, Datagram, Packet, Purpose, Segment, Station
 from checkpointd.secondary.colo.neighbours import NeighbourProxy
 from checkpointd.secondary.colo.tcp_stream import ITEM_COST, SentState, TcpStream, Verdict, end_of, summarize
 from checkpointd.wire.messages import Divergence

@@ -13,7 +13,7 @@ from checkpointd.util.errors import CheckpointdError, HypervisorError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.hypervisor.base import DomainInfo, ReplicaView, SecondaryVm
 
 log = logging.getLogger(__name__)

@@ -11,12 +11,12 @@ import struct
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from checkpointd.net import packets
+from checkpointd.devices.net import packets
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from checkpointd.net.packets import Station
+    from checkpointd.devices.net.packets import Station
 
 # Router, solicited and override (RFC 4861, 4.4). Without the router flag the VM would delete its routes through that
 # neighbour. For a host, the flag has no effect.

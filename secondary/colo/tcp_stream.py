@@ -11,7 +11,7 @@ from enum import Enum, auto
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from checkpointd.net.packets import ACK, FIN, RST, SYN, Segment
+from checkpointd.devices.net.packets import ACK, FIN, RST, SYN, Segment
 
 # Bytes charged for each stored frame or chunk besides its data. More than Python needs, so that a limit in bytes also
 # limits the number of frames, and thereby the time to process them.

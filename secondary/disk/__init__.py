@@ -7,7 +7,7 @@ secondary.
 
 from __future__ import annotations
 
-from checkpointd.block.write_set import Write as Write
+from checkpointd.devices.block.write_set import Write as Write
 from checkpointd.secondary.disk.files import DirectFile as DirectFile
 from checkpointd.secondary.disk.files import UndoFile as UndoFile
 from checkpointd.secondary.disk.files import make_journal as make_journal

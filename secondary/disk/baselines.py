@@ -1,4 +1,4 @@
-"""Determines the baselines of a guest's volumes on the secondary (checkpointd/block/tracking/baseline.py), and
+"""Determines the baselines of a guest's volumes on the secondary (checkpointd/devices/block/tracking/baseline.py), and
 maintains their change logs.
 
 A consistent replica equals one sync point, and needs no change log. Its journal names the epoch by term and number;
@@ -17,9 +17,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeAlias
 
-from checkpointd.block import geometry
-from checkpointd.block.superblock import DiskState, EpochId, UndoState, journal_of
-from checkpointd.block.tracking.baseline import (
+from checkpointd.devices.block import geometry
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, UndoState, journal_of
+from checkpointd.devices.block.tracking.baseline import (
     REGION_BYTES,
     Baseline,
     SyncPoints,
@@ -28,8 +28,8 @@ from checkpointd.block.tracking.baseline import (
     region_count,
     resized,
 )
-from checkpointd.block.tracking.change_log import ChangeLog, clean_samples
-from checkpointd.block.tracking.evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
+from checkpointd.devices.block.tracking.change_log import ChangeLog, clean_samples
+from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
 from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskFailedError, StoredDiskState
 from checkpointd.util import atomic, codec
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from pathlib import Path
 
-    from checkpointd.block.write_set import WriteSet
+    from checkpointd.devices.block.write_set import WriteSet
     from checkpointd.secondary.disk.store import DiskStore
 
 log = logging.getLogger(__name__)

@@ -17,10 +17,10 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
-from checkpointd.block import geometry, open_volume
-from checkpointd.block.io_stall import PendingCalls
-from checkpointd.block.superblock import AREAS, BLOCK
-from checkpointd.block.volume import loop_of
+from checkpointd.devices.block import geometry, open_volume
+from checkpointd.devices.block.io_stall import PendingCalls
+from checkpointd.devices.block.journal_superblock import AREAS, BLOCK
+from checkpointd.devices.block.volume import loop_of
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError

@@ -26,14 +26,14 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from checkpointd.block.tracking.evidence import ExtentSample
-from checkpointd.block.write_set import WriteSet
-from checkpointd.secondary.disk.records import SECTOR
+from checkpointd.devices.block.tracking.write_evidence import ExtentSample
+from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.secondary.receive.disk_records import SECTOR
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from checkpointd.block.write_set import Extent
+    from checkpointd.devices.block.write_set import Extent
     from checkpointd.secondary.disk.files import File
 
 SAMPLES_MAX: Final = 96  # of all disks together; they fit the superblock, which has 4 KiB

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.secondary.guest.jobs import JobThread
+    from checkpointd.util.jobs import JobThread
     from checkpointd.util.problem import Problem
     from checkpointd.wire.frames import Digester
     from checkpointd.wire.messages import RegionsRequest

@@ -2,7 +2,7 @@
 
 All disks of a guest share one journal, so that they are always at the same epoch:
 
-    0         two slots of 4 KiB for the *superblock*, which has the state of the volumes (block/superblock.py)
+    0         two slots of 4 KiB for the *superblock*, which has the state of the volumes (devices/block/journal_superblock.py)
     8 KiB     two equal areas, used alternately, for *batches*: the writes of one or more epochs
 
 Superblocks and batches have digests, so a torn one is ignored and its predecessor in the other slot or area applies.
@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.superblock import BLOCK, EpochId
-from checkpointd.block.write_set import ENTRY, RUN, Extent, WriteSet
+from checkpointd.devices.block.journal_superblock import BLOCK, EpochId
+from checkpointd.devices.block.write_set import ENTRY, RUN, Extent, WriteSet
 from checkpointd.native.digest import DIGEST_SIZE, SEED_SIZE, DigestKey
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 

@@ -18,8 +18,8 @@ import struct
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.superblock import BLOCK
-from checkpointd.block.write_set import ENTRY, Extent, WriteSet
+from checkpointd.devices.block.journal_superblock import BLOCK
+from checkpointd.devices.block.write_set import ENTRY, Extent, WriteSet
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from checkpointd.block.superblock import DiskState, journal_of, mark_of
+from checkpointd.devices.block.journal_superblock import DiskState, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, open_exclusively
 from checkpointd.secondary.disk.stamps import ReplicaStamps
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from checkpointd.block.superblock import EpochId
+    from checkpointd.devices.block.journal_superblock import EpochId
 
 
 class Recovered(NamedTuple):

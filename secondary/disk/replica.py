@@ -16,9 +16,9 @@ import threading
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.block.io_stall import PendingCalls
-from checkpointd.block.superblock import DiskState, EpochId, journal_of, mark_of, read_superblock
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.io_stall import PendingCalls
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of, read_superblock
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, has_log_space, make_journal, open_exclusively
@@ -46,12 +46,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.block.io_stall import Stall
-    from checkpointd.block.open_volume import OpenVolume
-    from checkpointd.block.out_of_sync import RegionRange
-    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.devices.block.io_stall import Stall
+    from checkpointd.devices.block.open_volume import OpenVolume
+    from checkpointd.devices.block.out_of_sync import RegionRange
+    from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.secondary.disk.files import DirectFile
-    from checkpointd.secondary.disk.records import UnchangedRegion
+    from checkpointd.secondary.receive.disk_records import UnchangedRegion
     from checkpointd.secondary.receive.budget import Budget
     from checkpointd.util.domain_info import DomainInfo
     from checkpointd.wire.frames import BytesLike, Digester

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.secondary.guest.jobs import JobThread
+    from checkpointd.util.jobs import JobThread
 
 MAX_TIMEOUT_NS: Final = 300_000_000_000  # snapshots take seconds, and the volumes fall behind the guest meanwhile
 LEASE_NS: Final = 5_000_000_000  # a client that has not renewed its freeze for this long has died

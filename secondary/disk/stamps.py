@@ -10,9 +10,9 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.block.tracking import evidence
-from checkpointd.block.tracking.evidence import Stamp
-from checkpointd.block.volume import identity
+from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.devices.block.tracking.write_evidence import Stamp
+from checkpointd.devices.block.volume import identity
 from checkpointd.secondary.disk.store import DiskFailedError
 from checkpointd.util import atomic, codec
 
@@ -35,7 +35,7 @@ class ReplicaStamps:
         """Store the stamps of volumes that are synced and about to be closed. An error is only logged."""
         try:
             opened = (volume.identify() for volume in volumes)
-            stamps = {each.identity: evidence.stamp(each.source) for each in opened}
+            stamps = {each.identity: write_evidence.stamp(each.source) for each in opened}
             atomic.put(self._path.parent, self._path.name, codec.dumps(stamps))
         except OSError as error:
             log.warning(
@@ -49,8 +49,8 @@ class ReplicaStamps:
         """Return whether the kernel shows a write to a volume since store()."""
         with suppress(OSError, codec.CodecError):
             if then := codec.loads(dict[str, Stamp], self._path.read_bytes()).get(identity(volume)):
-                changed = evidence.written_since(volume, then, closed=True)
-                return changed and not evidence.only_metadata_changed(volume, then)
+                changed = write_evidence.written_since(volume, then, closed=True)
+                return changed and not write_evidence.only_metadata_changed(volume, then)
         return False
 
     def remove(self) -> None:

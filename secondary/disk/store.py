@@ -30,9 +30,9 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from checkpointd.block.geometry import Geometry
-from checkpointd.block.overlay import DiskOverlay
-from checkpointd.block.superblock import (
+from checkpointd.devices.block.geometry import Geometry
+from checkpointd.devices.block.overlay import DiskOverlay
+from checkpointd.devices.block.journal_superblock import (
     AREAS,
     BLOCK,
     SLOTS,
@@ -43,7 +43,7 @@ from checkpointd.block.superblock import (
     UndoState,
     mark_of,
 )
-from checkpointd.block.write_set import WriteSet, apply_extents
+from checkpointd.devices.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity, length_of

@@ -17,8 +17,8 @@ import hashlib
 import struct
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.superblock import BLOCK, UndoEnd
-from checkpointd.block.write_set import ENTRY, RUN, Extent, WriteSet
+from checkpointd.devices.block.journal_superblock import BLOCK, UndoEnd
+from checkpointd.devices.block.write_set import ENTRY, RUN, Extent, WriteSet
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

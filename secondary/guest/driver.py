@@ -2,7 +2,7 @@
 
 The driver runs on the server thread. Blocking work runs on per-guest threads, so that heartbeats are always answered:
 the *replica* thread (admit, commit, digests, export, start), the *fencer* thread (probe, fence, terms) and the *disks*
-thread (sync). secondary/colo/driver.py runs the guest's secondary VM, if it has one.
+thread (sync). secondary/guest/colo_driver.py runs the guest's secondary VM, if it has one.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.daemon.status_snapshot import aged
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.fencing.base import FenceResult, NoFence
 from checkpointd.ha.ownership import Side
 from checkpointd.native import DigestKey
-from checkpointd.secondary.colo.driver import GuestAccess, SecondaryVmDriver
+from checkpointd.secondary.guest.colo_driver import GuestAccess, SecondaryVmDriver
 from checkpointd.secondary.disk.flusher import DiskFlusher
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
@@ -28,7 +28,7 @@ from checkpointd.secondary.guest import claims
 from checkpointd.secondary.guest.context import ReplicaFacts
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.fencer import Fencer
-from checkpointd.secondary.guest.jobs import JobThread, ignore_result
+from checkpointd.util.jobs import JobThread, ignore_result
 from checkpointd.secondary.guest.liveness import PeerLiveness
 from checkpointd.secondary.guest.monitor import FailoverMonitor
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
@@ -46,7 +46,7 @@ from checkpointd.secondary.machine.cluster import CLAIMS
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
-from checkpointd.secondary.receive.receiver import EpochReceiver
+from checkpointd.secondary.guest.receiver import EpochReceiver
 from checkpointd.secondary.replica.digests import DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.errors import FenceError, OwnershipError, StateError, VolumeError
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from checkpointd.daemon.status import ReplicaStatus
     from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.secondary.guest.context import DriverContext, GuardedLink
-    from checkpointd.secondary.replica.worker import ReplicaWorker
+    from checkpointd.secondary.guest.worker import ReplicaWorker
     from checkpointd.util.domain_info import DomainInfo, HostIdentity
     from checkpointd.wire.frames import BytesLike
     from checkpointd.wire.server import Peer

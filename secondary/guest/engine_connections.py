@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from checkpointd.ha import arbiter
+from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, compare_memory
 from checkpointd.ha.ownership import Lineage
 from checkpointd.secondary.machine import events as ev
@@ -63,7 +63,7 @@ class Connections:
         superseded = reason is Reason.NEWER and hello.term < max(record.term, self._machine.term)
         split_brain = None
         if reason and not superseded:
-            split_brain = arbiter.split_brain(info.name, reason, "its memory")
+            split_brain = start_rules.split_brain(info.name, reason, "its memory")
         return ev.HelloReceived(
             hello.session,
             hello.term,

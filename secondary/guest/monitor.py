@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from checkpointd.secondary.guest.fencer import Fencer
-    from checkpointd.secondary.guest.jobs import JobThread
-    from checkpointd.secondary.replica.worker import ReplicaWorker
+    from checkpointd.util.jobs import JobThread
+    from checkpointd.secondary.guest.worker import ReplicaWorker
     from checkpointd.util.domain_info import DomainInfo
 
 log = logging.getLogger(__name__)

@@ -10,12 +10,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block.superblock import journal_of
-from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.evidence import MODIFIED, NO_EVIDENCE, ContentReport, Extents
-from checkpointd.block.volume import set_label
-from checkpointd.ha import arbiter, containment, start_gate
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDENCE, ContentReport, Extents
+from checkpointd.devices.block.volume import set_label
+from checkpointd.ha import start_rules
+from checkpointd.ha import containment, start_gate
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
 from checkpointd.ha.ownership import REPLICAS, TRACKED, Lineage, Side, VolumeContent, VolumeRecord
 from checkpointd.secondary.disk.baselines import Baselines
@@ -26,7 +27,7 @@ from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from checkpointd.block.open_volume import OpenVolume
+    from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -159,7 +160,7 @@ class OverwriteCheck:
         return VolumeContent.UNKNOWN
 
     def _require(self, record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison) -> None:
-        refusal = arbiter.may_overwrite(record, volumes, comparison, created=self._hypervisor.creates_volumes)
+        refusal = start_rules.may_overwrite(record, volumes, comparison, created=self._hypervisor.creates_volumes)
         if refusal is not None:
             raise (SplitBrainError if refusal.code == RefusalCode.SPLIT_BRAIN else VolumeError)(str(refusal))
 

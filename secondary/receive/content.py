@@ -10,9 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from checkpointd import native
-from checkpointd.secondary.disk import records
-from checkpointd.stream.libxl import LibxlType
-from checkpointd.stream.records import split_records
+from checkpointd.secondary.receive import disk_records
+from checkpointd.wire.stream.libxl import LibxlType
+from checkpointd.wire.stream.records import split_records
 from checkpointd.util.errors import StreamError
 from checkpointd.wire.compression import CompressedPayload, ZstdCodec, unpack
 from checkpointd.wire.frames import AUDIT_ENTRY, FrameError, Kind
@@ -21,7 +21,7 @@ from checkpointd.wire.resync_state import ResumePoint
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.block.out_of_sync import RegionRange
+    from checkpointd.devices.block.out_of_sync import RegionRange
     from checkpointd.secondary.receive.budget import Reservation
     from checkpointd.util.domain_info import DomainInfo
     from checkpointd.wire.frames import BytesLike
@@ -75,12 +75,12 @@ def _audit_fault(payload: BytesLike, info: DomainInfo) -> str | None:
 
 def _records(frames: list[BytesLike]) -> bytes:
     """Join and verify the frames of a context, whose records may span frames. Raises FrameError."""
-    records = b"".join(frames)
+    disk_records = b"".join(frames)
     try:
-        split_records(records)
+        split_records(disk_records)
     except StreamError as error:
         raise FrameError("CONTEXT", f"has an incomplete record: {error}") from None
-    return records
+    return disk_records
 
 
 def _devices(frames: list[BytesLike]) -> bytes:
@@ -111,15 +111,15 @@ CONTEXT: Section[bytes] = Section(Kind.CONTEXT, _records, final=True, needed=Tru
 DEVICES: Section[bytes] = Section(Kind.DEVICES, _devices, final=True)  # the device model's state
 AUDIT: Section[bytes] = Section(Kind.AUDIT, b"".join, _audit_fault, final=True)  # digests of clean pages
 WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
-    Kind.WRITES, list, lambda payload, info: records.fault(payload, info.disks)
+    Kind.WRITES, list, lambda payload, info: disk_records.fault(payload, info.disks)
 )
-UNCHANGED: Section[list[records.UnchangedRegion]] = Section(  # disk regions that a resync skips
-    Kind.UNCHANGED, lambda frames: [entry for frame in frames for entry in records.split_unchanged(frame)]
+UNCHANGED: Section[list[disk_records.UnchangedRegion]] = Section(  # disk regions that a resync skips
+    Kind.UNCHANGED, lambda frames: [entry for frame in frames for entry in disk_records.split_unchanged(frame)]
 )
 RESYNC: Section[list[RegionRange]] = Section(  # disk regions that are out of sync before this part
     Kind.RESYNC,
-    lambda frames: [entry for frame in frames for entry in records.split_resync(frame)],
-    lambda payload, info: records.resync_fault(payload, info.disks),
+    lambda frames: [entry for frame in frames for entry in disk_records.split_resync(frame)],
+    lambda payload, info: disk_records.resync_fault(payload, info.disks),
 )
 PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk resync before this part
     Kind.PROGRESS,

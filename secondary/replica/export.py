@@ -11,8 +11,8 @@ import os
 from typing import TYPE_CHECKING
 
 from checkpointd.secondary.replica.replica import ReplicaState
-from checkpointd.stream.files import replacing
-from checkpointd.stream.writer import write_image
+from checkpointd.wire.stream.file_io import replacing
+from checkpointd.wire.stream.writer import write_image
 from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:

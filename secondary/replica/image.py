@@ -14,9 +14,9 @@ from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO
-from checkpointd.stream.bodies import page_data_head, words_of
-from checkpointd.stream.records import RecordType
-from checkpointd.stream.writer import record_header
+from checkpointd.wire.stream.bodies import page_data_head, words_of
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record_header
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 

@@ -11,7 +11,7 @@ import zlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
-from checkpointd.block.superblock import EpochId
+from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.proc import boot_id, is_this_boot

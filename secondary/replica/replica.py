@@ -21,7 +21,7 @@ from checkpointd.secondary.receive.content import (
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.secondary.replica.digests import audit
 from checkpointd.secondary.replica.image import Image, NoSpaceError, Overlay, apply_part, words_with_memory
-from checkpointd.stream.bodies import words_of
+from checkpointd.wire.stream.bodies import words_of
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 

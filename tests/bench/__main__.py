@@ -9,7 +9,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from checkpointd.bench import runner
+from checkpointd.admin.bench import runner
 from checkpointd.util.errors import CheckpointdError
 from tests.bench import plots
 

@@ -15,14 +15,14 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.bench.results import Goal, Measurement, Spread
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.results import Goal, Measurement, Spread
+from checkpointd.admin.bench.runner import Size
 from checkpointd.cluster.schema import Guest, Host
 from checkpointd.daemon import registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.control import send_command
-from checkpointd.demo.cluster_rig import ClusterRig
-from checkpointd.demo.ports import free_port
+from deploy.demos.cluster_rig import ClusterRig
+from deploy.demos.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.util.errors import DaemonError
 from checkpointd.wire.keys import KeyStore
@@ -33,7 +33,7 @@ from tests.support.rigs import etcd
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
     from checkpointd.cluster.store import ClusterStore
 
 TEXT = "idle agents, with real guests and in a simulated cluster of 16 hosts and 200 guests; needs etcd"
@@ -49,7 +49,7 @@ _AGENT = """
 import sys
 from pathlib import Path
 from checkpointd.cli.main import main
-from checkpointd.cluster.local import local_host
+from checkpointd.cluster.local import resource_manager
 from tests.support.fakes.local_host import FakeLocalHost
 
 local_host.LocalHost = lambda host, **_: FakeLocalHost(host.id, lambda: Path(sys.argv[1]).read_text().split())

@@ -8,17 +8,17 @@ from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.bench.results import Goal, Measurement, Spread
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.results import Goal, Measurement, Spread
+from checkpointd.admin.bench.runner import Size
 from checkpointd.daemon import history
-from checkpointd.demo.cluster_rig import ClusterHost, ClusterRig
+from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.processes import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "a client's longest wait at a switchover and at the loss of a host; three hosts, real etcd, default settings"
 

@@ -10,8 +10,8 @@ from queue import SimpleQueue
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
+from checkpointd.admin.bench.runner import Size
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.latency import answers
 from tests.support.processes import until
@@ -19,7 +19,7 @@ from tests.support.processes import until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
     from checkpointd.hypervisor.embedded.kv import KvClient
 
 TEXT = "COLO mode beside Remus: latency, request rate and checkpoints, divergences, and the rollback"

@@ -8,9 +8,9 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.bench.baselines import Evictor, PlainCopies, scattered
-from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
+from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
+from checkpointd.admin.bench.runner import Size
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
@@ -19,7 +19,7 @@ from tests.bench.null_domain import NullDomain
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the secondary's commit of an epoch, compared with a memcpy of its pages"
 

@@ -8,17 +8,17 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.engine import PAGE
-from checkpointd.bench.results import Goal, compare, interleave, repeating
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.engine import PAGE
+from checkpointd.admin.bench.results import Goal, compare, interleave, repeating
+from checkpointd.admin.bench.runner import Size
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.null_domain import NullDomain
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.bench.host_info import HostInfo
-    from checkpointd.bench.results import Measurement
+    from checkpointd.admin.bench.host_info import HostInfo
+    from checkpointd.admin.bench.results import Measurement
     from checkpointd.hypervisor.embedded.kv import UdpTransport
 
 TEXT = "bytes sent compared with bytes staged, and the epoch rate with and without compression"

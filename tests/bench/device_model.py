@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.bench.baselines import Evictor, scattered
-from checkpointd.bench.engine import BenchError
-from checkpointd.bench.results import Measurement, compare, interleave
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.baselines import Evictor, scattered
+from checkpointd.admin.bench.engine import BenchError
+from checkpointd.admin.bench.results import Measurement, compare, interleave
+from checkpointd.admin.bench.runner import Size
 from tests.bench.null_domain import NullDomain
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
 from tests.support.rigs import device_model
@@ -25,7 +25,7 @@ from tests.support.rigs import device_model
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the pause of an HVM guest, whose device model saves its state meanwhile, compared with a PVH guest"
 

@@ -15,9 +15,9 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.bench.runner import Size
-from checkpointd.block.geometry import allows_direct_io
+from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
+from checkpointd.admin.bench.runner import Size
+from checkpointd.devices.block.geometry import allows_direct_io
 from checkpointd.daemon import malloc
 from checkpointd.native import DigestKey
 from checkpointd.primary.disk.resync import BATCH
@@ -33,7 +33,7 @@ from tests.support.fakes.disk_writes import written, zeroed
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the secondary's disk path: scattered writes and a first copy, compared with plain writes and CURVE alone"
 

@@ -10,17 +10,17 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
+from checkpointd.admin.bench.runner import Size
 from checkpointd.daemon.units import parse_duration
-from checkpointd.demo.rig import Rig
+from deploy.demos.rig import Rig
 from checkpointd.util.proc import cpu_time
 from tests.bench.embedded_guest import SYNC_TIMEOUT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "many guests on one secondary at a constant total dirty rate: median pause, memory, CPU"
 

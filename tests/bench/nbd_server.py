@@ -16,10 +16,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.results import Goal, Measurement, Spread, compare, interleave
-from checkpointd.bench.runner import Size
-from checkpointd.block.nbd_device import MARGIN
-from checkpointd.block.nbd_server import fork_server
+from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
+from checkpointd.admin.bench.runner import Size
+from checkpointd.devices.block.nbd_device import MARGIN
+from checkpointd.devices.block.nbd_server import fork_server
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 from tests.bench.lib import lib as bench
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from checkpointd._native import CData
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the CPU time needed to log a guest's disk writes"
 

@@ -21,18 +21,18 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.bench.engine import BenchError
-from checkpointd.bench.results import Measurement, Spread
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.engine import BenchError
+from checkpointd.admin.bench.results import Measurement, Spread
+from checkpointd.admin.bench.runner import Size
 from checkpointd.hypervisor.embedded.lib import ffi
-from checkpointd.net.buffer import NetworkOutput
+from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.primary.machine.scheduler import Fixed, OnDemand, Scheduler, Trigger
 from tests.support.rigs.network import GUEST, Network
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.bench.host_info import HostInfo
+    from checkpointd.admin.bench.host_info import HostInfo
     from checkpointd.primary.machine.scheduler import IntervalPolicy
 
 TEXT = "TCP latency and throughput while output is buffered"

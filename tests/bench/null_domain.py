@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from checkpointd.bench.baselines import NOISE
-from checkpointd.bench.engine import PAGE, BenchEngine, BenchError
+from checkpointd.admin.bench.baselines import NOISE
+from checkpointd.admin.bench.engine import PAGE, BenchEngine, BenchError
 from checkpointd.native import Bitmap
 from tests.bench.lib import ffi, lib
 

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from pathlib import Path
 
-    from checkpointd.bench.results import Measurement, Spread
+    from checkpointd.admin.bench.results import Measurement, Spread
 
 SIZE = (7, 4.5)  # inches
 DPI = 110

@@ -8,17 +8,17 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.bench.baselines import Evictor, PlainCopies, scattered
-from checkpointd.bench.results import Goal, compare, repeating
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
+from checkpointd.admin.bench.results import Goal, compare, repeating
+from checkpointd.admin.bench.runner import Size
 from tests.bench.embedded_guest import BenchGuest, fetch
 from tests.bench.null_domain import NullDomain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.host_info import HostInfo
-    from checkpointd.bench.results import Measurement
+    from checkpointd.admin.bench.host_info import HostInfo
+    from checkpointd.admin.bench.results import Measurement
 
 TEXT = "complete pauses of a protected guest, compared with a cold memcpy, and while metrics are scraped"
 

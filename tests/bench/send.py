@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.bench.results import Goal, compare, interleave
-from checkpointd.bench.runner import Size
+from checkpointd.admin.bench.results import Goal, compare, interleave
+from checkpointd.admin.bench.runner import Size
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendPart, Sent
 from checkpointd.primary.memory.capture import Frame
@@ -28,8 +28,8 @@ from tests.bench import sink
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from checkpointd.bench.host_info import HostInfo
-    from checkpointd.bench.results import Measurement
+    from checkpointd.admin.bench.host_info import HostInfo
+    from checkpointd.admin.bench.results import Measurement
 
 TEXT = "the sender, compared with bare sockets that send frames of 1 MiB"
 

@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import read_copy
-from checkpointd.demo.cluster_rig import ClusterHost, ClusterRig
+from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.support.processes import until
 
 pytestmark = pytest.mark.campaign

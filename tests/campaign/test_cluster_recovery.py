@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.demo.cluster_rig import ClusterHost, ClusterRig
+from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from tests.support.processes import TIMEOUT, until
 

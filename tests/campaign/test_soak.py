@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.demo.rig import Daemon, Rig
+from deploy.demos.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from tests.support import clock
 from tests.support.docs.report import commit, machine, write_section

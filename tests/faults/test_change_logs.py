@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.tracking.baseline import REGION_BYTES
-from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from checkpointd.hypervisor.embedded.domain import tracker_of
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport

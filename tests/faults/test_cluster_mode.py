@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.daemon.agent_wake import WakeListener
 from checkpointd.daemon.control import send_command
-from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from checkpointd.ha import permits
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, host_id
 from checkpointd.ha.ownership import Ownership, PeerAddress

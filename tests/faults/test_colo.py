@@ -11,19 +11,19 @@ from typing import Any
 
 import pytest
 
-from checkpointd.demo.proof import prove_guest
+from deploy.demos.proof import prove_guest
 from checkpointd.hypervisor.embedded import secondary_vm
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.hypervisor.embedded.kv import KvChecker, KvClient, KvReply
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.primary.colo import policy
-from checkpointd.primary.colo.waiting_frames import WaitingFrames
+from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.primary.machine.events import CheckpointRequested
 from checkpointd.primary.machine.scheduler import ColoInterval, Trigger
-from checkpointd.secondary.colo import driver as vm_driver
+from checkpointd.secondary.guest import colo_driver as vm_driver
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.machine.states import SessionState
-from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.util import failpoints
 from tests.support.chaos.colo_kills import VM_AND_MACHINE, VM_ONLY, run_plan, steady
 from tests.support.chaos.kill_plans import ENGINE, GUEST, MACHINE, SECONDARY_ONLY, Plan, during_failover

@@ -20,8 +20,8 @@ from checkpointd.admin.daemons import blocked_guests
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
-from checkpointd.demo.proof import prove_guest, prove_image
-from checkpointd.demo.rig import Daemon, Rig
+from deploy.demos.proof import prove_guest, prove_image
+from deploy.demos.rig import Daemon, Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor

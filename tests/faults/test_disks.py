@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from checkpointd.demo.proof import prove_guest
+from deploy.demos.proof import prove_guest
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor

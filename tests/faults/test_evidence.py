@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.volume import user_of
+from checkpointd.devices.block.volume import user_of
 from checkpointd.util.errors import OwnershipError
 from tests.support.processes import until
 from tests.support.rigs.embedded_hosts import NAME, UUID, assert_refused, assert_split_brain, protected, two_hosts
@@ -71,7 +71,7 @@ def test_rollback_that_its_own_host_cannot_detect_is_refused_by_the_peer(hosts: 
     alpha.shut_down(guest, primary)
     alpha.volume.write_bytes(backup)
     alpha.patch(
-        "from checkpointd.block.tracking import evidence\n"
+        "from checkpointd.devices.block.tracking import evidence\n"
         "evidence.matches, evidence.written_since = lambda *_: True, lambda *_, closed: False"
     )
     assert_refused(alpha.try_boot(), "has writes that are missing")

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import zmq
 
-from checkpointd.demo.rig import Daemon, Rig
+from deploy.demos.rig import Daemon, Rig
 from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context

@@ -18,7 +18,7 @@ from checkpointd.daemon.status import unsafe_settings
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
-from checkpointd.net.base import OutputStats
+from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary import service
 from checkpointd.primary.machine.scheduler import BURST_EPOCHS, AdaptiveInterval
 from checkpointd.secondary.machine.events import OutOfSpace

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.net import state, tc
-from checkpointd.net.buffer import NetworkOutput, unplug_orphaned
+from checkpointd.devices.net import state, tc
+from checkpointd.devices.net.buffer import NetworkOutput, unplug_orphaned
 from tests.support.processes import wait_stopped
 from tests.support.rigs.network import Network, frame, next_text
 
@@ -25,7 +25,7 @@ ENGINE = f"""
 import sys
 from pathlib import Path
 from checkpointd.util import failpoints
-from checkpointd.net.buffer import NetworkOutput, unplug_orphaned
+from checkpointd.devices.net.buffer import NetworkOutput, unplug_orphaned
 
 path = Path(sys.argv[1])
 for step in sys.argv[2:]:

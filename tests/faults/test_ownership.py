@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from tests.support.oracles.resources import get, url_of

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.replay import _newest, disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK

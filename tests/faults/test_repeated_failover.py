@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.demo.ports import free_port
-from checkpointd.demo.rig import Daemon, Rig
+from deploy.demos.ports import free_port
+from deploy.demos.rig import Daemon, Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport

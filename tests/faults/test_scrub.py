@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterRig
-from checkpointd.demo.rig import PATIENCE
+from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterRig
+from deploy.demos.rig import PATIENCE
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import SplitBrainError

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from checkpointd.admin.daemons import guests_of, query_all
-from checkpointd.block import resize
+from checkpointd.devices.block import resize
 from checkpointd.cli.main import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
-from checkpointd.demo.rig import Rig
+from deploy.demos.rig import Rig
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError, VolumeSizeError
 from tests.support.processes import until

@@ -14,8 +14,8 @@ import random
 import sys
 from dataclasses import replace
 
-from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.net.packets import RST, Datagram, Purpose, Segment, parse_ethernet
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packets import RST, Datagram, Purpose, Segment, parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
 from tests.support.ethernet import ACK, FIN, SYN, TIMESTAMPS, V4, V6, sack, virtio
 

@@ -14,12 +14,12 @@ import random
 import sys
 from typing import TYPE_CHECKING
 
-from checkpointd.stream import bodies
-from checkpointd.stream.libxl import Emulator, LibxlHeader, LibxlType, XlHeader, pack_xenstore
-from checkpointd.stream.reader import BrokenStreamError, Record, StreamEvent, StreamReader
-from checkpointd.stream.records import Layer, RecordType
-from checkpointd.stream.verify import verify
-from checkpointd.stream.writer import encode, headers, record
+from checkpointd.wire.stream import bodies
+from checkpointd.wire.stream.libxl import Emulator, LibxlHeader, LibxlType, XlHeader, pack_xenstore
+from checkpointd.wire.stream.reader import BrokenStreamError, Record, StreamEvent, StreamReader
+from checkpointd.wire.stream.records import Layer, RecordType
+from checkpointd.wire.stream.verify import verify
+from checkpointd.wire.stream.writer import encode, headers, record
 from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:

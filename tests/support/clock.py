@@ -45,7 +45,7 @@ OPTIONS = {
 }
 # The failure timeouts that have no option.
 FIXED_TIMEOUTS = {
-    "checkpointd.block.io_stall.LIMIT": _DAY_NS // 10**9,
+    "checkpointd.devices.block.io_stall.LIMIT": _DAY_NS // 10**9,
     "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
     "checkpointd.daemon.status_snapshot.OVERDUE_NS": _DAY_NS,
@@ -60,7 +60,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.peer_fencing.STALL_NS": _DAY_NS,
     "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS": ON_REQUEST_NS,
-    "checkpointd.secondary.colo.driver.SWITCHOVER_DELAY_NS": _DAY_NS,
+    "checkpointd.secondary.guest.colo_driver.SWITCHOVER_DELAY_NS": _DAY_NS,
     "checkpointd.secondary.disk.snapshot_freeze.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of a freeze
     "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS": _DAY_NS,

@@ -9,10 +9,10 @@ import json
 import struct
 from pathlib import Path
 
-from checkpointd.block.tracking.baseline import Baseline, SyncPoints
-from checkpointd.block.tracking.evidence import ContentReport, Reading
+from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.native import DigestKey
-from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from checkpointd.hypervisor.xen import domain as domains
-from checkpointd.hypervisor.xen import lib
+from checkpointd.hypervisor.xen.core import lib
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from tests.support.fakes.dom0 import Dom0, FakeSupervisor
 from tests.support.fakes.hypervisor import Guest, compile_fake

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from checkpointd.cluster.agent.metrics import AgentMetrics
-    from checkpointd.cluster.local.local_host import LocalHost
+    from checkpointd.cluster.local.resource_manager import LocalHost
     from checkpointd.cluster.schema import ClusterState, Host
     from checkpointd.cluster.store import ClusterStore
     from checkpointd.cluster.summary import ClusterSummary

@@ -18,7 +18,7 @@ from checkpointd.util.errors import CheckpointdError, StateError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from checkpointd.cluster.local.local_host import LocalHost
+    from checkpointd.cluster.local.resource_manager import LocalHost
     from checkpointd.cluster.schema import ClusterState
     from checkpointd.daemon.config import AgentOptions
     from checkpointd.util.problem import Problem

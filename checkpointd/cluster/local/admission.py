@@ -15,10 +15,10 @@ from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.capacity import available_memory, measure
-from checkpointd.preflight.gather import gather_local
-from checkpointd.preflight.local_checks import run_checks
-from checkpointd.preflight.peer_checks import PAGING_SHARE, PER_DOMAIN
-from checkpointd.preflight.result import PER_PFN, Verdict, mib
+from checkpointd.primary.preflight.gather import gather_local
+from checkpointd.primary.preflight.local_checks import run_checks
+from checkpointd.primary.preflight.peer_checks import PAGING_SHARE, PER_DOMAIN
+from checkpointd.primary.preflight.result import PER_PFN, Verdict, mib
 from checkpointd.secondary.admission import Admission
 from checkpointd.secondary.preflight import check_disks
 from checkpointd.util.domain_info import HostIdentity

@@ -12,8 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.block import allocation
-from checkpointd.block.superblock import journal_of
+from checkpointd.devices.block import allocation
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.daemon import paths
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import REPLICAS, Side, VolumeContent, VolumeRecord

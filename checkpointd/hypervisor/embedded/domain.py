@@ -1,4 +1,4 @@
-"""The Domain, Disks and OutputBuffer interfaces (hypervisor/base.py, net/base.py) for an embedded guest."""
+"""The Domain, Disks and OutputBuffer interfaces (hypervisor/base.py, devices/net/base.py) for an embedded guest."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.block.io_stall import PendingCalls
-from checkpointd.block.tracking import era_map
-from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.tracker import Tracker
+from checkpointd.devices.block.io_stall import PendingCalls
+from checkpointd.devices.block.tracking import era_map
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.hypervisor.base import DomainInfo, EndReason, NullSupervisor, SavedConfig
 from checkpointd.hypervisor.embedded import protocol, records, toolstack
 from checkpointd.hypervisor.embedded.host import REASONS
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
 from checkpointd.hypervisor.embedded.volume import NAME
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
-from checkpointd.net.base import OutputStats
-from checkpointd.net.packet_mirror import mirror_socket_pair
+from checkpointd.devices.net.base import OutputStats
+from checkpointd.devices.net.packet_mirror import mirror_socket_pair
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from checkpointd.block.io_stall import Stall
+    from checkpointd.devices.block.io_stall import Stall
     from checkpointd.hypervisor.embedded.protocol import Message
     from checkpointd.util.problem import Problem
 

@@ -7,7 +7,7 @@ import time
 from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from checkpointd.block import open_volume
+from checkpointd.devices.block import open_volume
 from checkpointd.daemon import paths
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.store import OwnershipStore
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from checkpointd.block.open_volume import OpenVolume
-    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.devices.block.open_volume import OpenVolume
+    from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import ReplicaView

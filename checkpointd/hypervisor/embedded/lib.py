@@ -22,7 +22,7 @@ __all__ = ["arm", "check", "ffi", "lib"]
 
 
 _SOURCES = Path(__file__).parent / "csrc"
-_SHARED = _SOURCES.parents[2] / "csrc"
+_SHARED = _SOURCES.parents[2] / "native" / "csrc"
 check_up_to_date(
     "checkpointd._embedded",
     ffi.string(lib.CK_SOURCE_HASH).decode(),

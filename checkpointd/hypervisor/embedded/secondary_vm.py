@@ -20,7 +20,7 @@ from checkpointd.hypervisor.embedded import incoming, protocol, volume
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES, FRAME_MAX, discard_frames
 from checkpointd.native import Bitmap
-from checkpointd.net.packets import Datagram
+from checkpointd.devices.net.packets import Datagram
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.spawn import module_command
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import ReplicaView
     from checkpointd.hypervisor.embedded.protocol import Message

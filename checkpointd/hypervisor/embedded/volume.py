@@ -4,7 +4,7 @@ guest, so a guest with the same UUID boots from it.
 UUID.disk     the disk's content. The guest's host locks it (flock)
 UUID.running  the write log (csrc/write_log.h) while a host serves the disk
 
-The change log (block/tracking/change_log.py) is in the state directory, as it is for a Xen guest.
+The change log (devices/block/tracking/change_log.py) is in the state directory, as it is for a Xen guest.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import logging
 import os
 from typing import TYPE_CHECKING
 
-from checkpointd.block import geometry, open_volume
-from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.era_map import EraMapFormat
+from checkpointd.devices.block import geometry, open_volume
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.lib import check, lib

@@ -11,24 +11,27 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.capacity import available_memory
-from checkpointd.hypervisor.xen import eligibility, inspection, versions
+from checkpointd.hypervisor.xen.toolstack import eligibility
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
-from checkpointd.hypervisor.xen.colo.shell import colo_problem
+from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.last_domain import LastDomains
-from checkpointd.hypervisor.xen.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restore.restorer import BUILDERS, XlRestorer
-from checkpointd.hypervisor.xen.scratch import evidence
+from checkpointd.hypervisor.xen.restorer import BUILDERS, XlRestorer
+from checkpointd.hypervisor.xen.scratch import tested_releases
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
-from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, migration_detect, permissions, requirements, xl
+from checkpointd.hypervisor.xen.core import migration_detect
+from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
-from checkpointd.net import state as output_state
-from checkpointd.net.checks import check_host
+from checkpointd.devices.net import state as output_state
+from checkpointd.devices.net.checks import check_host
 from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
@@ -39,7 +42,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from checkpointd.block.open_volume import OpenVolume
+    from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.hypervisor.base import UnsafeOptions
 
@@ -302,7 +305,7 @@ class XenHypervisor:
     def _require_evidence(self) -> None:
         """Only checkpoints and replicas need this. Queries and the recovery of a guest must work on any release."""
         if not self._allow.untested:
-            evidence.require(self._libs, self._version, self._run_dir)
+            tested_releases.require(self._libs, self._version, self._run_dir)
 
     def _list(self, *, ended: bool = False) -> Iterator[Any]:
         """Yield the `struct xen_dominfo *` of each running domain except dom0; with `ended`, of each terminated one."""

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.toolstack import migration_detect
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem

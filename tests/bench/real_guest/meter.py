@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 
-from checkpointd.hypervisor.xen.lib import check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import check, ffi, lib, open_libs
 
 
 def main(guest: int) -> None:

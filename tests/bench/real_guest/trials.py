@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from checkpointd.bench.xl_remus import BANNER
+from checkpointd.admin.bench.xl_remus import BANNER
 from tests.bench.real_guest import meter
 from tests.bench.real_guest.results import (
     CLIENTS,

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from checkpointd.cluster.commands.client import ClusterClient
+from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon import history
 from checkpointd.daemon.paths import RUN_VARIABLE
-from checkpointd.demo.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
+from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.proc import with_environment
 from tests.support.processes import stop_process, until

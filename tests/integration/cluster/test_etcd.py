@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from checkpointd.cluster import etcd
-from checkpointd.cluster.commands import certificates
+from checkpointd.admin.cluster import certificates
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.demo.etcd import EtcdCluster
+from deploy.demos.etcd import EtcdCluster
 from checkpointd.ha.cluster_record import Cause
 from checkpointd.util.errors import ClusterError, UsageError
 from checkpointd.util.problem import Problem

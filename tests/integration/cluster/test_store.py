@@ -16,7 +16,7 @@ from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.demo.etcd import EtcdCluster
+from deploy.demos.etcd import EtcdCluster
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError

@@ -17,8 +17,8 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.daemon import control, registry
-from checkpointd.demo import scenario
-from checkpointd.demo.rig import Daemon
+from deploy.demos import scenario
+from deploy.demos.rig import Daemon
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
 from tests.support import timeouts

@@ -6,7 +6,7 @@ import signal
 import subprocess
 from typing import TYPE_CHECKING
 
-from checkpointd.demo.rig import Rig
+from deploy.demos.rig import Rig
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from checkpointd.demo.rig import Daemon, Rig
+from deploy.demos.rig import Daemon, Rig
 from tests.support.chaos.operators.clients import ClientGroup
 from tests.support.processes import until
 

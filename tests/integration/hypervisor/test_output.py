@@ -17,7 +17,7 @@ from tests.support.rigs.host_processes import free_port, wait_step
 if TYPE_CHECKING:
     import socket
 
-    from checkpointd.net.base import OutputBuffer
+    from checkpointd.devices.net.base import OutputBuffer
     from tests.support.rigs.backends import EmbeddedRig
 
 pytestmark = pytest.mark.embedded_only("tests/system/xen covers the output of Xen guests")

@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.primary.colo import policy
-from checkpointd.primary.colo.waiting_frames import WaitingFrames
+from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.primary.machine.scheduler import ColoInterval
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError

@@ -76,7 +76,7 @@ def test_sdist_contains_sources_headers_and_licence(sdist: Path) -> None:
         names = {name.partition("/")[2] for name in archive.getnames()}
         links = [member.name for member in archive if member.issym() or member.islnk()]
     wanted = sources("*.c", "*.h", "*.py", "*.pyi") | {"LICENSE", "README.md", "setup.py"}
-    assert "checkpointd/csrc/hypervisor.h" in wanted
+    assert "checkpointd/native/csrc/hypervisor.h" in wanted
     assert wanted - names == set()
     assert links == []
 

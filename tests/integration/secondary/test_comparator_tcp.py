@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.net import tc
-from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.net.packets import ACK, Segment, parse_ethernet
+from checkpointd.devices.net import tc
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packets import ACK, Segment, parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.colo.tcp_stream import TcpStream, Verdict
 from checkpointd.wire.messages import Divergence

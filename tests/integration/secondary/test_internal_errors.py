@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.cluster.local.local_host import _Daemons
+from checkpointd.cluster.local.resource_manager import _Daemons
 from checkpointd.cluster.reports import ReplicaReport, ReplicaState
 from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.secondary.guest.driver import GuestDriver

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.demo.ports import free_port
+from deploy.demos.ports import free_port
 from checkpointd.ha.ownership import Side
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryState

@@ -16,8 +16,8 @@ from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
-from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.net.packets import Datagram
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packets import Datagram
 from checkpointd.secondary.disk import files
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.hypervisor.base import DomainInfo, ReplicaView
-    from checkpointd.net.packets import Packet
+    from checkpointd.devices.net.packets import Packet
 
 SIZE = 1 << 20
 GUEST = replace(INFO, disks={"xvda": SIZE})
@@ -510,6 +510,6 @@ def test_bug_in_comparison_ends_attempt_and_keeps_copy_to_promote(pair: Pair) ->
 
 
 def test_half_full_overlay_requests_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("checkpointd.secondary.colo.driver.OVERLAY_LEVEL", 1e-9)
+    monkeypatch.setattr("checkpointd.secondary.guest.colo_driver.OVERLAY_LEVEL", 1e-9)
     pair.vouch()
     pair.wait_report(state=State.DIVERGED, divergence="overlay-full")

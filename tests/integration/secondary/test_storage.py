@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from checkpointd.block import io_stall
+from checkpointd.devices.block import io_stall
 from checkpointd.secondary.disk import monitor, snapshot_freeze
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.machine import SecondaryState

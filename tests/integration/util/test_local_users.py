@@ -14,8 +14,8 @@ import pytest
 
 from checkpointd.cli import diagnose
 from checkpointd.daemon import registry
-from checkpointd.hypervisor.xen import lib as xen
-from checkpointd.hypervisor.xen.toolstack import migration_detect
+from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core import migration_detect
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to start processes of another user")
 

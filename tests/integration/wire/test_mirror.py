@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.net.packet_mirror import MirrorRecord, RecordKind, decode_records
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind, decode_records
 from checkpointd.wire.frames import Vouch
 from checkpointd.wire.mirror_client import BACKLOG, BATCH, WINDOW, WINDOW_TIMEOUT_NS, MirrorLink
 from checkpointd.wire.sockets import BULK, dealer

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.demo.etcd import EtcdCluster, Member
+from deploy.demos.etcd import EtcdCluster, Member
 from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.util import codec

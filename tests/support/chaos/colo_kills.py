@@ -53,7 +53,7 @@ from tests.support.rigs.installation import DOMID, Installation, check_exit, res
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.demo.rig import Daemon
+    from deploy.demos.rig import Daemon
 
 VM = "secondary-vm"  # as a victim, and as the copy to promote in `status`
 VM_ONLY: Victims = frozenset({VM})  # the primary's host fails later, once the guest is protected again

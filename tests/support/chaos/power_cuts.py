@@ -24,8 +24,8 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from checkpointd.block.superblock import AREAS, BLOCK, DiskState, EpochId, UndoState
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.journal_superblock import AREAS, BLOCK, DiskState, EpochId, UndoState
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskFailedError, DiskStore, JournalFullError, TooLargeError, Write
 from checkpointd.wire.resync_state import ResumePoint, Span
 

@@ -28,7 +28,7 @@ def _meter_reads(name: str) -> None:
 
 
 def _install() -> None:
-    from checkpointd.block.tracking.change_log import ChangeLog
+    from checkpointd.devices.block.tracking.change_log import ChangeLog
     from checkpointd.primary.disk.capture import DiskCapture
     from checkpointd.primary.disk.scrub import Findings
 

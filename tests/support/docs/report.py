@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from checkpointd.bench.host_info import commit, host_info
+from checkpointd.admin.bench.host_info import commit, host_info
 from tests.support import ROOT
 
 __all__ = ["commit", "machine", "merge_rows", "processor", "read_section", "write_section"]

@@ -14,7 +14,7 @@ from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, RegionsReply, Regio
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from checkpointd.block.tracking.tracker import Tracker
+    from checkpointd.devices.block.tracking.tracker import Tracker
     from checkpointd.hypervisor.base import Disks
     from checkpointd.native import DigestKey
     from checkpointd.primary.disk.checksums import LocalChecksums

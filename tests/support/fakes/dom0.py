@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.hypervisor.base import DomainInfo, UnsafeOptions
-from checkpointd.hypervisor.xen import lib as xen
-from checkpointd.hypervisor.xen import versions
+from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.util.proc import HostIdentity

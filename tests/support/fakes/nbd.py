@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.block.nbd_device import DEAD_TIMEOUT, MARGIN
+from checkpointd.devices.block.nbd_device import DEAD_TIMEOUT, MARGIN
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -18,15 +18,15 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO
 from checkpointd.secondary.replica import Replica
-from checkpointd.stream.bodies import TscInfo
-from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
-from checkpointd.stream.records import DomainType, RecordType
-from checkpointd.stream.writer import headers, record
+from checkpointd.wire.stream.bodies import TscInfo
+from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
+from checkpointd.wire.stream.records import DomainType, RecordType
+from checkpointd.wire.stream.writer import headers, record
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.parts import part
 from tests.support.fakes.xl import FakeDomains

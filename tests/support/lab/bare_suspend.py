@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 
-from checkpointd.hypervisor.xen.lib import check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import check, ffi, lib, open_libs
 from checkpointd.native import Bitmap
 
 PAUSES = "/run/bare-suspend"  # has the total seconds from request to resume, and the number of pauses

@@ -303,7 +303,7 @@ _SUPERVISOR_PID = (
 # supervisor removes the engine's state file once the guest runs and no late suspend can follow.
 _KILL_DURING_PAUSE = """
 import os, pathlib, select, signal, time
-from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
+from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 node, state = "/local/domain/{domid}/control/shutdown", pathlib.Path("/run/checkpointd/xen/{domid}.json")
 ops, store = XenDomainOps(), Xenstore(open_libs())
@@ -326,7 +326,7 @@ print(still)
 _RUNS = b"the guest runs"
 _ANNOUNCE_GUEST_START = """
 import pathlib, socket, time
-from checkpointd.hypervisor.xen.lib import ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import ffi, lib, open_libs
 libs, info = open_libs(), ffi.new("struct xen_dominfo *")
 pathlib.Path("/run/announcer").touch()
 while lib.xen_domain_next(libs, 1, info) or info.flags & lib.XEN_STATE_PAUSED:

@@ -13,7 +13,7 @@ from typing import Any
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
-from checkpointd.demo.rig import Daemon, Rig
+from deploy.demos.rig import Daemon, Rig
 
 HTTP_TIMEOUT = 60.0  # s; a response takes a millisecond
 _KIB = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)

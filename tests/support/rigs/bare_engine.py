@@ -14,8 +14,8 @@ import time
 from typing import Final
 
 from checkpointd import native
-from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.lib import EMULATORS, check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.core.lib import EMULATORS, check, ffi, lib, open_libs
 from checkpointd.native import TOO_MANY, Arena, Bitmap, CaptureResult, DigestKey, Mappings
 
 PAGE: Final = 4096

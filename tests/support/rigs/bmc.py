@@ -7,7 +7,7 @@ import socket
 import subprocess
 from pathlib import Path
 
-from checkpointd.demo.ports import free_port
+from deploy.demos.ports import free_port
 from checkpointd.util.closing import Closing
 from checkpointd.util.fence_device import FenceDevice
 from tests.support.processes import until

@@ -10,7 +10,7 @@ from tests.support import clock
 if TYPE_CHECKING:
     import pytest
 
-    from checkpointd.demo.cluster_rig import ClusterHost
+    from deploy.demos.cluster_rig import ClusterHost
 
 
 def use_skipping_clocks(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:

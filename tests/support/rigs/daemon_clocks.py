@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from checkpointd.demo.rig import Daemon, Rig
+from deploy.demos.rig import Daemon, Rig
 from tests.support.clock import SkippingClock, environment
 from tests.support.processes import WaitTimeoutError, until
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-from checkpointd.demo.rig import PATIENCE, Rig
+from deploy.demos.rig import PATIENCE, Rig
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -22,7 +22,7 @@ from tests.support.rigs.installation import wait_booted
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from checkpointd.demo.rig import Daemon
+    from deploy.demos.rig import Daemon
 
 NAME = "web"
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from checkpointd.cluster import etcd, store
-from checkpointd.cluster.commands import certificates
+from checkpointd.admin.cluster import certificates
 from checkpointd.cluster.membership import CLIENT_FILES, Membership
 from checkpointd.cluster.schema import Guest, GuestSpec, Host, Identity
-from checkpointd.demo.etcd import EtcdCluster, Member
+from deploy.demos.etcd import EtcdCluster, Member
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity

@@ -8,7 +8,7 @@ import signal
 import time
 from contextlib import suppress
 
-from checkpointd.demo.rig import Rig
+from deploy.demos.rig import Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 

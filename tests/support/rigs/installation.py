@@ -7,9 +7,9 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
-from checkpointd.block.superblock import DiskState, UndoState, journal_of, read_superblock
-from checkpointd.demo.proof import ProofResult, pair_logs, prove_guest, prove_image
-from checkpointd.demo.rig import Daemon
+from checkpointd.devices.block.journal_superblock import DiskState, UndoState, journal_of, read_superblock
+from deploy.demos.proof import ProofResult, pair_logs, prove_guest, prove_image
+from deploy.demos.rig import Daemon
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport

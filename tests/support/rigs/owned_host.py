@@ -7,11 +7,11 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from checkpointd.admin import ownership_overrides
-from checkpointd.block.superblock import EpochId, journal_of
-from checkpointd.block.tracking.change_log import ChangeLog
-from checkpointd.block.tracking.era_map import EraMapFormat
-from checkpointd.block.volume import identity
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.journal_superblock import EpochId, journal_of
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.era_map import EraMapFormat
+from checkpointd.devices.block.volume import identity
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore

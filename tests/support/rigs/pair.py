@@ -17,12 +17,12 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.block.superblock import journal_of
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import ListenAddress, SecondaryAddress
-from checkpointd.demo.ports import free_port
-from checkpointd.demo.proof import ProofResult, Snapshot
+from deploy.demos.ports import free_port
+from deploy.demos.proof import ProofResult, Snapshot
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.ha.ownership import PeerAddress

@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from checkpointd.demo.ports import free_port
+from deploy.demos.ports import free_port
 from checkpointd.util.closing import Closing
 from tests.support import ROOT
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 import zmq
 
-from checkpointd.block.tracking.evidence import ContentReport, Reading
+from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
@@ -23,12 +23,12 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
-from checkpointd.hypervisor.xen.toolstack import migration_detect
+from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.native import DigestKey
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
-from checkpointd.stream.records import RecordType
-from checkpointd.stream.writer import record
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem

@@ -9,13 +9,13 @@ import threading
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Self
 
-from checkpointd.demo.proof import ProofResult, prove_domain
+from deploy.demos.proof import ProofResult, prove_domain
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES
 from checkpointd.native import Bitmap
-from checkpointd.net.packet_mirror import MAX_RECORD, RecordKind, decode_records
+from checkpointd.devices.net.packet_mirror import MAX_RECORD, RecordKind, decode_records
 from tests.support.rigs.backends import Table
 from tests.support.rigs.embedded_guests import capture
 from tests.support.rigs.host_processes import PATIENCE, wait_exit
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.net.packet_mirror import MirrorRecord
+    from checkpointd.devices.net.packet_mirror import MirrorRecord
     from tests.support.rigs.embedded_guests import Image, Side
 
 

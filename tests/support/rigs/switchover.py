@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.control import send_command
-from checkpointd.demo.rig import PATIENCE, Daemon, Rig
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from checkpointd.ha.ownership import Side
 from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 
-from checkpointd.demo.ports import free_port
-from checkpointd.demo.rig import Rig
+from deploy.demos.ports import free_port
+from deploy.demos.rig import Rig
 from checkpointd.util.closing import Closing
 from tests.support.rigs.prometheus import Prometheus
 

@@ -19,8 +19,9 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
-from checkpointd.hypervisor.xen.toolstack import migration_detect, permissions
+from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.core import migration_detect
+from checkpointd.hypervisor.xen.toolstack import permissions
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util.clock import MONOTONIC, Clock

@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.cluster.machine import actions, reconciler
 from checkpointd.cluster.reports import DomainState
-from checkpointd.ha import arbiter
+from checkpointd.ha import start_rules
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.primary.machine import PrimaryMachine
@@ -84,7 +84,7 @@ def take_the_guest_back_without_a_reply(patch: pytest.MonkeyPatch) -> None:
 
 
 def boot_without_querying_the_peer(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(arbiter, "must_query_peer", lambda *_: False)
+    patch.setattr(start_rules, "must_query_peer", lambda *_: False)
 
 
 # -------------------------------------------------------------------- only in a cluster

@@ -19,7 +19,8 @@ from checkpointd.cluster.reports import (
     ReplicaState,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, GuestSpec
-from checkpointd.ha import arbiter, permits
+from checkpointd.ha import start_rules
+from checkpointd.ha import permits
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
 from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryState
@@ -123,7 +124,7 @@ class Cluster(World):
 
 
 class ClusterHost(Host):
-    """Adds the permit, and what cluster/local/local_host.py does for the agent."""
+    """Adds the permit, and what cluster/local/resource_manager.py does for the agent."""
 
     world: Cluster
     secondary: ClusterSecondary | None
@@ -168,7 +169,7 @@ class ClusterHost(Host):
             self._permit = permits._may_have_permit(self.record) and (self._permit or self.record.cluster_term != term)
 
     def check_boot(self) -> Problem | None:
-        return arbiter.no_permit(self.record) if self.record.cluster and not self._permit else super().check_boot()
+        return start_rules.no_permit(self.record) if self.record.cluster and not self._permit else super().check_boot()
 
     def run_domain(self, info: DomainInfo, memory: Data | None, how: str) -> None:
         super().run_domain(info, memory, how)

@@ -7,9 +7,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from checkpointd.block.tracking.evidence import INTACT
-from checkpointd.ha import arbiter, start_gate
-from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.devices.block.tracking.write_evidence import INTACT
+from checkpointd.ha import start_rules
+from checkpointd.ha import start_gate
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side
 from checkpointd.ha.store import OwnershipStore
@@ -176,9 +177,9 @@ class Host(ABC):
 
     def check_boot(self) -> Problem | None:
         record, start = self.record, StartAttempt("", [self.probe])
-        refusal = arbiter.may_start(record, start, None)
-        if refusal is None and arbiter.must_query_peer(record, start):
-            refusal = arbiter.may_start(record, start, self._query_peer())
+        refusal = start_rules.may_start(record, start, None)
+        if refusal is None and start_rules.must_query_peer(record, start):
+            refusal = start_rules.may_start(record, start, self._query_peer())
         if refusal is None and self.secondary and self.secondary.has_volume_open:
             return Problem("volume-in-use", "The secondary has the volume open.")
         return refusal

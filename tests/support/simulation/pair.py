@@ -20,7 +20,7 @@ from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.replica.worker import ReplicaWorker
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem

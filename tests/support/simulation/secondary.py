@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from checkpointd.ha import arbiter
-from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.ha import start_rules
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side, VolumeContent, VolumeRecord
@@ -72,7 +72,7 @@ class Secondary(Process):
         """Reply to the start gate of the host with this key."""
         host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
         disks = compare(host.record, [host.probe], source, {})
-        return arbiter.objection(host.record, disks, running=host.domain is not None, replica=replica, term=term)
+        return start_rules.objection(host.record, disks, running=host.domain is not None, replica=replica, term=term)
 
     def send(self, peer: Peer, message: object, *, session: int, term: int) -> None:
         """The part of ServerLink that the product's classes use here."""
@@ -193,14 +193,14 @@ class Secondary(Process):
             case _:
                 raise NotImplementedError(step)
 
-    # ------------------------------------------------------------ the replica, as in secondary/replica/worker.py
+    # ------------------------------------------------------------ the replica, as in secondary/guest/worker.py
 
     def _open_disks(self, peer: Peer, hello: m.Hello) -> ev.SessionEvent:
         host, probe, source = self.host, self.host.probe, Lineage(hello.generations, identity_of(hello.info))
         if host.record.cluster_term != (hello.term if hello.managed else 0):
             return ev.DisksUnusable(hello.session, "The ownership has changed.")
         comparison = compare(host.record, [probe], source, {})
-        if refusal := arbiter.may_overwrite(host.record, [probe], comparison, created=True):
+        if refusal := start_rules.may_overwrite(host.record, [probe], comparison, created=True):
             return ev.DisksUnusable(hello.session, str(refusal), code=refusal.code)
         if host.domain:
             return ev.DisksUnusable(hello.session, "The volume is in use.")
@@ -248,7 +248,7 @@ class Secondary(Process):
             return ev.StartFailed("The guest has booted.", now, memory_lost=booted_meanwhile(NAME))
         if host.start_fails or host.domain:
             return ev.StartFailed("The toolstack has failed.", now)
-        if refusal := arbiter.may_start(host.record, StartAttempt(identity_of(info), [host.probe], True), None):
+        if refusal := start_rules.may_start(host.record, StartAttempt(identity_of(info), [host.probe], True), None):
             return ev.StartFailed(str(refusal), now)
         try:
             host.update(lambda old: host.started(old, info))

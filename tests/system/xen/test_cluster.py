@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.demo.etcd import EtcdCluster, Member
+from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.lab import database, image, machine, requirements
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.database import BOOTED, DATABASE, SIZE

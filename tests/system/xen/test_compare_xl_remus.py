@@ -25,7 +25,7 @@ from typing import Self
 
 import pytest
 
-from checkpointd.bench.xl_remus import BANNER
+from checkpointd.admin.bench.xl_remus import BANNER
 from tests.support import recorder
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.lab import bare_suspend
@@ -53,7 +53,7 @@ METHODS = ("nothing", "baseline", "baseline with dirty log", "xl remus", "checkp
 
 STOPS = """
 import sys, time
-from checkpointd.bench.xl_remus import DowntimeProbe
+from checkpointd.admin.bench.xl_remus import DowntimeProbe
 stops, printed = DowntimeProbe(int(sys.argv[1])), 0
 print("ready", flush=True)
 while True:

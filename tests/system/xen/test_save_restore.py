@@ -25,9 +25,9 @@ BETWEEN = 60.0
 
 # Extracts the libxc layer of FILE, terminated by END as Xen's verifier requires.
 INNER = f"""
-from checkpointd.stream.reader import StreamReader
-from checkpointd.stream.records import Layer, RecordType
-from checkpointd.stream.writer import encode, record
+from checkpointd.wire.stream.reader import StreamReader
+from checkpointd.wire.stream.records import Layer, RecordType
+from checkpointd.wire.stream.writer import encode, record
 reader = StreamReader()
 with open({FILE!r}, "rb") as file, open("{FILE}.libxc", "wb") as inner:
     while piece := file.read(1 << 20):

@@ -11,10 +11,10 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin import ownership_overrides
-from checkpointd.block.superblock import EpochId, journal_of
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.journal_superblock import EpochId, journal_of
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha import start_gate
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, Side, VolumeContent
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.secondary.disk import DirectFile, Write

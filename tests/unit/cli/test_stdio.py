@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.cli.main import COMMANDS
 from checkpointd.daemon.history import HistoryWriter, StateChange
-from checkpointd.demo.ports import free_port
+from deploy.demos.ports import free_port
 from checkpointd.util.errors import KeyFileError, StateError
 from checkpointd.util.spawn import module_command
 from checkpointd.wire.keys import KeyStore

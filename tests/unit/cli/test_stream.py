@@ -15,10 +15,10 @@ import pytest
 import zstandard
 
 from checkpointd.cli import main as command_line
-from checkpointd.stream import files
-from checkpointd.stream.records import RecordType
-from checkpointd.stream.verify import verify
-from checkpointd.stream.writer import record
+from checkpointd.wire.stream import file_io
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.verify import verify
+from checkpointd.wire.stream.writer import record
 from checkpointd.util.errors import StreamError, UsageError
 from tests.fuzz import fuzz_stream as fuzz
 
@@ -251,7 +251,7 @@ def test_copy_does_not_replace_a_special_file(hvm: str, folder: Path, capsys: py
 
 def test_interrupted_copy_leaves_no_file(folder: Path) -> None:
     def interrupted() -> None:
-        with files.replacing(str(folder / "out")) as sink:
+        with file_io.replacing(str(folder / "out")) as sink:
             sink.write(b"half")
             raise KeyboardInterrupt
 
@@ -284,7 +284,7 @@ def test_consecutive_zstd_frames_are_one_stream(folder: Path) -> None:
     packed = folder / "two.zst"
     halves = (data[:5000], data[5000:])
     packed.write_bytes(b"".join(zstandard.compress(half) for half in halves))
-    assert b"".join(files.read_chunks(str(packed))) == data
+    assert b"".join(file_io.read_chunks(str(packed))) == data
 
 
 @pytest.mark.parametrize(
@@ -313,7 +313,7 @@ def test_decompression_bomb_uses_bounded_memory(folder: Path) -> None:
     bomb.write_bytes(packed)
     tracemalloc.start()
     try:
-        size = sum(len(piece) for piece in files.read_chunks(str(bomb)))
+        size = sum(len(piece) for piece in file_io.read_chunks(str(bomb)))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -329,7 +329,7 @@ def test_oversized_zstd_window_is_rejected(folder: Path) -> None:
     with pytest.raises(
         StreamError, match=r"needs more than 128 MiB of memory\. Unpack the file with `zstd -d --long=31`"
     ):
-        list(files.read_chunks(str(bomb)))
+        list(file_io.read_chunks(str(bomb)))
 
 
 def test_samples_cover_every_record_type() -> None:

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
 from checkpointd.daemon.status import PROTECTED_STATES, PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.status_snapshot import NOT_EXPECTED
-from checkpointd.net.base import OutputStats
+from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from checkpointd.cli.main import main
-from checkpointd.demo import scenario
-from checkpointd.demo.proof import ProofResult
+from deploy.demos import scenario
+from deploy.demos.proof import ProofResult
 from checkpointd.hypervisor.embedded.kv import LoadReport
 from checkpointd.util.errors import UsageError
 

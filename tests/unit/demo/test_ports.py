@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 PROGRAM = """
-from checkpointd.demo import ports
+from deploy.demos import ports
 
 ports.free_port()
 """

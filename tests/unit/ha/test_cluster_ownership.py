@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.tracking.evidence import INTACT
-from checkpointd.ha import arbiter, permits, start_gate
-from checkpointd.ha.arbiter import RefusalCode, StartAttempt
+from checkpointd.devices.block.tracking.write_evidence import INTACT
+from checkpointd.ha import start_rules
+from checkpointd.ha import permits, start_gate
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe, compare
 from checkpointd.ha.failover_log import FailoverLog
@@ -51,12 +52,12 @@ def promoted(standby: Ownership) -> Ownership:
 
 def overwrite(target: Ownership, source: Ownership) -> str | None:
     comparison = compare(target, [PROBE], Lineage(source.generations, "new"), {})
-    refusal = arbiter.may_overwrite(target, [PROBE], comparison, created=False)
+    refusal = start_rules.may_overwrite(target, [PROBE], comparison, created=False)
     return refusal.code if refusal else None
 
 
 def gate(record: Ownership, start: StartAttempt = BOOT) -> str | None:
-    refusal = arbiter.may_start(record, start, None)
+    refusal = start_rules.may_start(record, start, None)
     return refusal.code if refusal else None
 
 
@@ -185,7 +186,7 @@ def test_standby_objects_only_to_claim_replica_or_later_term() -> None:
     _, b = hosts()
 
     def objection(record: Ownership, term: int, *, replica: bool = False) -> str | None:
-        problem = arbiter.objection(record, Comparison(Reason.UNRELATED), running=True, replica=replica, term=term)
+        problem = start_rules.objection(record, Comparison(Reason.UNRELATED), running=True, replica=replica, term=term)
         return problem.code if problem else None
 
     assert objection(b, 2) is None

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from checkpointd.block.tracking.evidence import (
+from checkpointd.devices.block.tracking.write_evidence import (
     MODIFIED,
     NO_EVIDENCE,
     ContentReport,
@@ -16,7 +16,7 @@ from checkpointd.block.tracking.evidence import (
     Reading,
     VolumeEvidence,
 )
-from checkpointd.ha import arbiter
+from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, Verdict, VolumeProbe, ancestry, compare, compare_memory, extents_of
 from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, Side, VolumeContent, VolumeRecord
 
@@ -83,9 +83,9 @@ def test_compare_all_combinations_of_evidence_permit_only_if_each_is_in_order() 
         faults = {each[1] for each in (record, volume, source, content)} - {CONTAINED}
         found = compare(record[0], [volume[0]], source[0], content[0])
         assert found.verdict in (faults or {CONTAINED}), case
-        assert bool(arbiter.may_overwrite(record[0], [volume[0]], found, created=True)) == bool(faults), case
-        objection = arbiter.objection(record[0], found, running=False, replica=False)
-        assert bool(arbiter.may_start(owner, arbiter.StartAttempt(""), objection)) == bool(faults), case
+        assert bool(start_rules.may_overwrite(record[0], [volume[0]], found, created=True)) == bool(faults), case
+        objection = start_rules.objection(record[0], found, running=False, replica=False)
+        assert bool(start_rules.may_start(owner, start_rules.StartAttempt(""), objection)) == bool(faults), case
 
 
 def test_compare_blank_or_discarded_volume_is_contained_in_any_source() -> None:

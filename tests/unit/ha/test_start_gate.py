@@ -16,7 +16,7 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.ha import start_gate
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError

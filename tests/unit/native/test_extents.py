@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from checkpointd.block.write_set import ENTRY
+from checkpointd.devices.block.write_set import ENTRY
 from checkpointd.native.extents import ExtentList
-from checkpointd.secondary.disk import records
+from checkpointd.secondary.receive import disk_records
 from tests.support.fakes.disk_writes import written, zeroed
 
 SIZE = 96  # bytes of a disk; so few that most writes overlap
@@ -88,10 +88,10 @@ def test_gather_any_limits_yields_each_byte_once_in_order(zeros: bool) -> None:
         assert found == [(at, max(value, 0)) for at, value in sorted(model.items()) if zeros or value != ZERO]
 
 
-def decoded(payload: bytes) -> list[records.WriteRecord] | None:
+def decoded(payload: bytes) -> list[disk_records.WriteRecord] | None:
     """Return the records as the Python decoder reads them; None: one is malformed."""
     try:
-        found = [*records.split(payload)]
+        found = [*disk_records.split(payload)]
     except struct.error:
         return None
     valid = all(0 < length < U64 - at and (data is None or len(data) == length) for _, _, at, length, _, data in found)

@@ -24,7 +24,7 @@ from checkpointd.util.errors import NativeError
 from tests.support import ROOT
 
 PAGE = 4096
-CSRC = ROOT / "checkpointd" / "csrc"
+CSRC = ROOT / "checkpointd" / "native" / "csrc"
 PRIME = 2**61 - 1
 NR_PFNS = 70  # of the images here: more than one word of a bitmap, and not a multiple of 64
 

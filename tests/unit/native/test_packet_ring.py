@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from checkpointd.native.library import ffi, lib
-from checkpointd.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records, mirror_socket_pair
+from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records, mirror_socket_pair
 from tests.support import ROOT
 
 MOST = 200  # maximum frame size in bytes
@@ -253,7 +253,7 @@ def test_empty_ring_reuses_its_start(make_ring: Callable[..., Ring]) -> None:
 def test_concurrent_threads_pass_sanitizers(sanitizer: str, tmp_path: Path) -> None:
     """tests/support/stress/packet_ring_stress.c checks order, content and release of each frame."""
     root = ROOT
-    program, ring = tmp_path / "threads", root / "checkpointd" / "csrc"
+    program, ring = tmp_path / "threads", root / "checkpointd" / "native" / "csrc"
     compiler = ["gcc", "-O1", "-g", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-pthread", f"-fsanitize={sanitizer}"]
     sources = [str(root / "tests/support/stress/packet_ring_stress.c"), str(ring / "packet_ring.c")]
     subprocess.run([*compiler, f"-I{ring}", *sources, "-o", program], check=True)

@@ -150,7 +150,7 @@ PLANTED = {
 def test_stress_log_has_every_completed_write_at_each_checkpoint(tmp_path: Path, planted: str) -> None:
     """tests/support/stress/write_log_stress.c runs a guest, an engine, and a writer that is killed and stopped."""
     root = ROOT
-    program, csrc = tmp_path / "sides", root / "checkpointd" / "csrc"
+    program, csrc = tmp_path / "sides", root / "checkpointd" / "native" / "csrc"
     flags, (sound, wrong) = PLANTED[planted]
     recorder = (csrc / "write_log.c").read_text()
     assert sound in recorder

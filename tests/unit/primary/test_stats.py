@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from checkpointd.cli.status import output_notes
 from checkpointd.daemon.status import PrimaryStatus
-from checkpointd.net.base import OutputStats
+from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.stats import OutputDelay, PrimaryStats
 
 

@@ -11,7 +11,7 @@ import pytest
 from checkpointd.cli import main
 from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon import runbook
-from checkpointd.ha.arbiter import RefusalCode
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT

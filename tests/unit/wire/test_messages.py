@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from checkpointd.block.tracking.baseline import Baseline, SyncPoints
-from checkpointd.block.tracking.evidence import ContentReport, Reading
+from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX
 from checkpointd.util.problem import Problem

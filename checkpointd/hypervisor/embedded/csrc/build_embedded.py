@@ -8,7 +8,7 @@ from pathlib import Path
 from cffi import FFI
 
 HERE = Path(__file__).parent  # relative to the root, as setuptools wants the paths of sources
-SHARED_DIR = HERE.parents[2] / "csrc"  # the shared interfaces and build helpers
+SHARED_DIR = HERE.parents[2] / "native" / "csrc"  # the shared interfaces and build helpers
 SHARED = [
     SHARED_DIR / name
     for name in (

@@ -1,5 +1,5 @@
 /* See client.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "client.h"
 
 #include <poll.h>

@@ -7,8 +7,8 @@
 #ifndef EMBEDDED_CLIENT_H
 #define EMBEDDED_CLIENT_H
 
-#include "../../../csrc/hypervisor.h"
-#include "../../../csrc/output.h"
+#include "../../../native/csrc/hypervisor.h"
+#include "../../../native/csrc/output.h"
 #include "control.h"
 #include "failpoints.h"
 

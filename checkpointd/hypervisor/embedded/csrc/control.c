@@ -1,5 +1,5 @@
 /* See control.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "control.h"
 
 void control_read_stats(struct control *c, struct control_stats *stats)

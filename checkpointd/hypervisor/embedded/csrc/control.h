@@ -15,8 +15,8 @@
 #include <pthread.h>
 #include <stdint.h>
 
-#include "../../../csrc/event.h"
-#include "../../../csrc/packet_ring.h"
+#include "../../../native/csrc/event.h"
+#include "../../../native/csrc/packet_ring.h"
 
 #define CONTROL_ABI 5u
 #define CONTROL_PAGE 4096u      /* bytes; the bitmaps begin after this many */

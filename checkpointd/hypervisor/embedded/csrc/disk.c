@@ -1,5 +1,5 @@
 /* See disk.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "disk.h"
 
 #include <errno.h>

@@ -15,7 +15,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "../../../csrc/write_log.h"
+#include "../../../native/csrc/write_log.h"
 #include "failpoints.h"
 #include "guest.h"
 

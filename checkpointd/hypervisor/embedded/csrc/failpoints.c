@@ -1,5 +1,5 @@
 /* See failpoints.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "failpoints.h"
 
 #include <errno.h>

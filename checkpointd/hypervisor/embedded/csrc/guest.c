@@ -1,6 +1,6 @@
 /* See guest.h. The steps common to all programs, and the programs `dirty` and `compute`. The program `disk` is in
  * guest_disk.c. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "guest.h"
 
 #include <errno.h>

@@ -5,7 +5,7 @@
  * it completes. The RAM and disk of one epoch are therefore consistent: any write that may be missing from the disk is
  * in RAM.
  */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "guest.h"
 
 #include <errno.h>

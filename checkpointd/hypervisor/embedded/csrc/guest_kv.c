@@ -13,7 +13,7 @@
  * RAM: page 0 the header, then pages of clients, then pages of values, each a hash table of pages (a bucket)
  * that spills into the pages after it. Records never cross a page, so they need no contiguous memory.
  */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "guest.h"
 
 #include <errno.h>

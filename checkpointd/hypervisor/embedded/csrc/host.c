@@ -1,5 +1,5 @@
 /* See host.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "host.h"
 
 #include "inputlog.h"

@@ -1,5 +1,5 @@
 /* See inputlog.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "inputlog.h"
 
 #include <arpa/inet.h>

@@ -1,5 +1,5 @@
 /* See machine.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "machine.h"
 
 #include <fcntl.h>

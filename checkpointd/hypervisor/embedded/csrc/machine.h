@@ -20,7 +20,7 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-#include "../../../csrc/hypervisor.h"
+#include "../../../native/csrc/hypervisor.h"
 #include "control.h"
 
 #define FRAME_NONE UINT32_MAX   /* p2m entry of an unpopulated pfn */

@@ -1,5 +1,5 @@
 /* See mapper.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "mapper.h"
 
 #include <errno.h>

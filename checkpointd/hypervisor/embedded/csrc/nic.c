@@ -1,5 +1,5 @@
 /* See nic.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "nic.h"
 
 #include <poll.h>

@@ -1,5 +1,5 @@
 /* See rollback.h. */
-#include "../../../csrc/strict.h"
+#include "../../../native/csrc/strict.h"
 #include "rollback.h"
 
 #include <fcntl.h>

@@ -10,15 +10,15 @@ import errno
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.hypervisor.xen.devices import DISK
-from checkpointd.hypervisor.xen.lib import check, lib
+from checkpointd.hypervisor.xen.core.devices import DISK
+from checkpointd.hypervisor.xen.core.lib import check, lib
 from checkpointd.util.errors import HypervisorError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from checkpointd.hypervisor.xen.colo.waiting import Waiter
-    from checkpointd.hypervisor.xen.lib import Xenstore
+    from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
+    from checkpointd.hypervisor.xen.core.lib import Xenstore
 
 INITIALISING, INIT_WAIT, CLOSING, CLOSED = "1", "2", "5", "6"  # enum xenbus_state
 

@@ -9,8 +9,8 @@ import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.stream.bodies import HvmParams, TscInfo
-from checkpointd.stream.records import HEADERS_SIZE, RecordType, split_records
+from checkpointd.wire.stream.bodies import HvmParams, TscInfo
+from checkpointd.wire.stream.records import HEADERS_SIZE, RecordType, split_records
 from checkpointd.util.errors import HypervisorError, StreamError
 
 if TYPE_CHECKING:

@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.lib import check, ffi, lib
+from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 from checkpointd.native import Bitmap
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from checkpointd.hypervisor.xen.colo.waiting import Waiter
+    from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
 
 AUDIT_PAGES = 128  # compared in each rollback; a fraction of the pages that a rollback copies
 PAGE_KIB = PAGE_SIZE // 1024

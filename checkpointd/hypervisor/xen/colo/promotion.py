@@ -11,18 +11,18 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.block import overlay_devices
-from checkpointd.block.overlay_devices import OverlayDevices
+from checkpointd.devices.block import overlay_devices
+from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.xen.colo.rollback import release_domain
-from checkpointd.hypervisor.xen.devices import devices_of, interfaces
+from checkpointd.hypervisor.xen.core.devices import devices_of, interfaces
 from checkpointd.hypervisor.xen.disks import hotplug
-from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
+from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.toolstack import monitor
-from checkpointd.hypervisor.xen.toolstack.migration_detect import SECONDARY_VM
-from checkpointd.net import isolated_port
+from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
+from checkpointd.devices.net import isolated_port
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.proc import is_this_boot

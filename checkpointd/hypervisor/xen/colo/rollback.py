@@ -16,8 +16,8 @@ from checkpointd.hypervisor.xen.colo.backends import Backends
 from checkpointd.hypervisor.xen.colo.context import CheckpointContext, cpu_policy, with_msrs_cleared
 from checkpointd.hypervisor.xen.colo.memory import PAGE_KIB, DomainMemory
 from checkpointd.hypervisor.xen.colo.store_ring import StoreConnection
-from checkpointd.hypervisor.xen.colo.waiting import Waiter
-from checkpointd.hypervisor.xen.lib import Xenstore, check, end_reason, ffi, lib
+from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 from checkpointd.native import Bitmap
 from checkpointd.util.errors import HypervisorError, StateError

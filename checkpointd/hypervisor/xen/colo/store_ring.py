@@ -14,13 +14,13 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.lib import check, ffi, lib
+from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from checkpointd.hypervisor.xen.colo.waiting import Waiter
-    from checkpointd.hypervisor.xen.lib import Xenstore
+    from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
+    from checkpointd.hypervisor.xen.core.lib import Xenstore
 
 RING_SIZE = 1024  # bytes, for each direction
 _REQUESTS, _REPLIES = 0, RING_SIZE  # offsets in the page

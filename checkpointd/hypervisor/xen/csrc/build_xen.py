@@ -8,7 +8,7 @@ from pathlib import Path
 from cffi import FFI
 
 HERE = Path(__file__).parent  # relative to the root, as setuptools requires
-COMMON = HERE.parents[2] / "csrc"  # hypervisor.h, strict.h and the hash of sources
+COMMON = HERE.parents[2] / "native" / "csrc"  # hypervisor.h, strict.h and the hash of sources
 SHARED = [COMMON / name for name in ("hypervisor.h", "bitmap.h", "clock.h", "strict.h")]
 tools = runpy.run_path(str(COMMON / "source_hash.py"))
 declared = runpy.run_path(str(COMMON / "declared.py"))

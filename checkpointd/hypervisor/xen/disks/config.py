@@ -12,15 +12,15 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from checkpointd.block import dm, geometry
-from checkpointd.block.shared_storage import network_name
-from checkpointd.block.tracking import dm_era
+from checkpointd.devices.block import dm, geometry
+from checkpointd.devices.block.shared_storage import network_name
+from checkpointd.devices.block.tracking import dm_era
 from checkpointd.util.errors import HypervisorError, VolumeSizeError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from checkpointd.block.open_volume import OpenVolume
+    from checkpointd.devices.block.open_volume import OpenVolume
 
 SCRIPT: Final = "block-checkpointd"
 

@@ -16,13 +16,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.block import dm, geometry, open_volume, resize
-from checkpointd.block.superblock import journal_of, read_superblock
-from checkpointd.block.tracking import dm_era
-from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block import dm, geometry, open_volume, resize
+from checkpointd.devices.block.journal_superblock import journal_of, read_superblock
+from checkpointd.devices.block.tracking import dm_era
+from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore, has_primary
-from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
 from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import machine_boot
@@ -98,7 +98,7 @@ def _overlay_device(uuid: str, name: str, disk: str) -> str:
     """Return the device that the secondary has created for a disk of its secondary VM. That VM never gets the volume,
     so it passes the start gate only at its promotion. Raises VolumeError.
     """
-    from checkpointd.block.overlay_devices import OverlayDevices  # imported late: no failover waits for this
+    from checkpointd.devices.block.overlay_devices import OverlayDevices  # imported late: no failover waits for this
 
     if disk not in OverlayDevices(uuid).disks():
         raise VolumeError(
@@ -179,7 +179,7 @@ def _remove_unused_server(uuid: str, state_dir: Path, run_dir: Path) -> None:
     """Remove a guest's NBD server and write log if neither an engine nor a mirror uses them. The supervisor then exits.
     An engine leaves them without a mirror if it stops before its first session, or after the mirror was detached.
     """
-    from checkpointd.block.nbd_server import NbdServer  # imported late: it loads compiled code
+    from checkpointd.devices.block.nbd_server import NbdServer  # imported late: it loads compiled code
 
     server = NbdServer(run_dir, uuid)
     if server.configured and not has_primary(state_dir, uuid) and not server.mirrors():
@@ -212,7 +212,7 @@ def _is_protected(device: str, state_dir: Path, run_dir: Path) -> bool:
     uuid = dm.guest_of(device)
     if has_primary(state_dir, uuid):
         return True
-    from checkpointd.block.nbd_server import NbdServer  # imported late: it loads compiled code
+    from checkpointd.devices.block.nbd_server import NbdServer  # imported late: it loads compiled code
 
     NbdServer(run_dir, uuid).remove()
     return False

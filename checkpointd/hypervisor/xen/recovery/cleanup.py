@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from checkpointd.hypervisor.xen.recovery import engine_state
-from checkpointd.hypervisor.xen.toolstack import migration_detect
+from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, ProcessWatch, identify, kill
 
@@ -107,7 +107,7 @@ class XenDomainOps:
     """
 
     def __init__(self, *, emulator_timeout: float = EMULATOR_TIMEOUT) -> None:
-        from checkpointd.hypervisor.xen import lib as xen
+        from checkpointd.hypervisor.xen.core import lib as xen
 
         self._xen = xen
         self._emulator_timeout = emulator_timeout

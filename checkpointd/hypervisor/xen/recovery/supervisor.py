@@ -6,7 +6,7 @@
     engine ──starts, restarts──► supervisor ──starts, restarts──► NBD server
 
 The main thread monitors the engine, as machine.py decides. With --disks, a second thread supervises the NBD server
-(block/nbd_monitor.py). The process then stays after the engine has gone, until the next engine's supervisor takes over
+(devices/block/nbd_monitor.py). The process then stays after the engine has gone, until the next engine's supervisor takes over
 or the write log is removed. The NBD server keeps running when its supervisor exits or is killed.
 
 The engine starts the supervisor before it touches the guest, and writes JSON lines to its standard input
@@ -32,8 +32,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.block.nbd_monitor import NbdMonitor
-from checkpointd.block.nbd_server import NbdServer
+from checkpointd.devices.block.nbd_monitor import NbdMonitor
+from checkpointd.devices.block.nbd_server import NbdServer
 from checkpointd.daemon import logs, paths
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
@@ -52,7 +52,7 @@ from checkpointd.wire.supervisor_client import SupervisorLink
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from checkpointd.block.nbd_device import NbdDevices
+    from checkpointd.devices.block.nbd_device import NbdDevices
     from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
 
 log = logging.getLogger("checkpointd.hypervisor.xen.recovery.supervisor")  # as a program this module is named __main__

@@ -12,8 +12,8 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.hypervisor.xen.devices import EMULATED
-from checkpointd.net import garp
+from checkpointd.hypervisor.xen.core.devices import EMULATED
+from checkpointd.devices.net import garp
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 

@@ -22,7 +22,7 @@ from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.receiver import duplicate_uuid, unkillable
-from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory

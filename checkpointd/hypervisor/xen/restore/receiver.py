@@ -28,16 +28,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Protocol, TypeVar
 
-from checkpointd.hypervisor.xen.toolstack.migration_detect import INCOMING, SECONDARY_VM
-from checkpointd.stream.records import RecordType, split_records
-from checkpointd.stream.writer import record
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.wire.stream.records import RecordType, split_records
+from checkpointd.wire.stream.writer import record
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from checkpointd.stream.records import BytesLike
+    from checkpointd.wire.stream.records import BytesLike
     from checkpointd.util.proc import HostIdentity
 
 log = logging.getLogger(__name__)

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.colo.context import CPU_RECORD, CheckpointContext, cpu_policy, entries
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
-from checkpointd.hypervisor.xen.lib import check, ffi, lib
+from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 from checkpointd.hypervisor.xen.scratch.domain import MEMORY, ScratchDomain
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 

@@ -22,7 +22,7 @@ import uuid
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.hypervisor.xen.lib import SCRATCH_PREFIX, each_domain, ffi
+from checkpointd.hypervisor.xen.core.lib import SCRATCH_PREFIX, each_domain, ffi
 from checkpointd.hypervisor.xen.toolstack.lifecycle import AS_UNIT
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import start_time

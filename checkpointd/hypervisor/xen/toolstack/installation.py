@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.hypervisor.xen import libraries
+from checkpointd.hypervisor.xen.core import libraries
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -22,7 +22,7 @@ from enum import StrEnum
 from typing import IO, TYPE_CHECKING, Any, Final, Protocol
 
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.hypervisor.xen.lib import ffi, lib
+from checkpointd.hypervisor.xen.core.lib import ffi, lib
 from checkpointd.hypervisor.xen.toolstack import recreate, xl
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory

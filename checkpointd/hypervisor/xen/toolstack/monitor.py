@@ -18,7 +18,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.hypervisor.xen.lib import Xenstore, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, XlToolstack, decide
 from checkpointd.util.errors import HypervisorError

@@ -4,7 +4,7 @@
 
 CONFIG is the "config" object of `xl list -l`. The new domid is printed to stdout, and libxl's errors to stderr. Exit
 code 3: the domain could not be created. `--replace` first destroys the guest's previous domain. `--shell` creates the
-paused shell of a secondary VM (colo/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even then,
+paused shell of a secondary VM (toolstack/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even then,
 so that the guest boots its own kernel after a promotion.
 
 This is a separate process because libxl forks and takes over SIGCHLD. It performs both steps so that the guest is not
@@ -20,8 +20,8 @@ import json
 import sys
 from typing import Any, Final
 
-from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.colo.shell import shell_config
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.toolstack.shell import shell_config
 from checkpointd.util.errors import HypervisorError
 
 # Bytes for a libxl_domain_config. Its size is defined only in libxl's headers (1288 in Xen 4.17); excess is harmless.

@@ -25,7 +25,7 @@ from checkpointd.cluster.rpc import RpcClient
 from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.config import AgentOptions
-from checkpointd.demo.ports import free_port
+from deploy.demos.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
 from checkpointd.wire.keys import KeyStore
 from tests.support.clock import SkippingClock, long_timeouts
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from checkpointd.daemon.history import StateChange
-    from checkpointd.demo.etcd import EtcdCluster
+    from deploy.demos.etcd import EtcdCluster
     from checkpointd.util.problem import Problem
 
 

@@ -14,8 +14,8 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import EngineState
 from checkpointd.cluster.store import read_copy
 from checkpointd.daemon import registry
-from checkpointd.demo.cluster_rig import ClusterHost
-from checkpointd.demo.ports import free_port
+from deploy.demos.cluster_rig import ClusterHost
+from deploy.demos.ports import free_port
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.util.errors import StateError
 from checkpointd.wire.keys import KeyStore

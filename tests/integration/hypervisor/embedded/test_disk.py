@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.tracking.baseline import SyncPoints
+from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.native.write_log import WriteLogOverflowError

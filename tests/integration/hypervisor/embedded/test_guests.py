@@ -19,7 +19,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.stream.writer import write_image
+from checkpointd.wire.stream.writer import write_image
 from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
 from checkpointd.util.proc import is_alive

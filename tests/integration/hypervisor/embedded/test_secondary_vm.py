@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.geometry import Geometry
-from checkpointd.block.overlay import EXTENT_BYTES, DiskOverlay
+from checkpointd.devices.block.geometry import Geometry
+from checkpointd.devices.block.overlay import EXTENT_BYTES, DiskOverlay
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import secondary_vm, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient
 from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.native import Bitmap
-from checkpointd.net.packet_mirror import RecordKind
+from checkpointd.devices.net.packet_mirror import RecordKind
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import stop_process, until
 from tests.support.rigs.backends import wait_buffered

@@ -6,7 +6,7 @@ import json
 import time
 from typing import TYPE_CHECKING
 
-from checkpointd.demo.etcd import EtcdCluster, Member
+from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, run
 from tests.support.chaos.operators.site import SETTLE, START_TIMEOUT, Site, wait
 

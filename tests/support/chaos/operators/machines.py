@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from checkpointd.daemon import control
 from checkpointd.daemon.registry import DaemonEntry
-from checkpointd.demo.rig import Daemon
+from deploy.demos.rig import Daemon
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command

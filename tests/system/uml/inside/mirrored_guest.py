@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, nbd_server
-from checkpointd.block.mirror import POLL_INTERVAL, MirroredDisks
+from checkpointd.devices.block import dm, nbd_server
+from checkpointd.devices.block.mirror import POLL_INTERVAL, MirroredDisks
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import DiskResync

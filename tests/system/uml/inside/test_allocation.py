@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import allocation, geometry, volume
+from checkpointd.devices.block import allocation, geometry, volume
 from checkpointd.util.errors import VolumeError
 from tests.support.lvm import LVM_CONF, sh
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.net.checks import policer_bursts
-from checkpointd.net.garp import announce, request
+from checkpointd.devices.net.checks import policer_bursts
+from checkpointd.devices.net.garp import announce, request
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import GUEST_MAC, Host
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm
-from checkpointd.block.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
+from checkpointd.devices.block import dm
+from checkpointd.devices.block.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
 from tests.support.processes import until, wait_stopped
 from tests.system.uml.inside.mirrored_guest import DEVICE, SIZE, Guest
 

@@ -1,4 +1,4 @@
-"""block/dm.py with the real device-mapper."""
+"""devices/block/dm.py with the real device-mapper."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, dm_mirror_log
+from checkpointd.devices.block import dm, dm_mirror_log
 from checkpointd.native.write_log import REGION_BYTES
 from tests.support.processes import until
 

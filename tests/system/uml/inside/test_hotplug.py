@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.block import dm
+from checkpointd.devices.block import dm
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.native.write_log import REGION_BYTES

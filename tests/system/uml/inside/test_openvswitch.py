@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.native.library import lib
-from checkpointd.net import state, tc
-from checkpointd.net.buffer import NetworkOutput
-from checkpointd.net.checks import check_interfaces
-from checkpointd.net.garp import announce, request
+from checkpointd.devices.net import state, tc
+from checkpointd.devices.net.buffer import NetworkOutput
+from checkpointd.devices.net.checks import check_interfaces
+from checkpointd.devices.net.garp import announce, request
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, frame, next_text
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, nbd_transmission, overlay_devices
-from checkpointd.block.geometry import Geometry
-from checkpointd.block.nbd_device import MARGIN, KernelNbd
-from checkpointd.block.overlay import DiskOverlay
-from checkpointd.block.overlay_devices import OverlayDevices
-from checkpointd.block.tracking import dm_era
+from checkpointd.devices.block import dm, nbd_transmission, overlay_devices
+from checkpointd.devices.block.geometry import Geometry
+from checkpointd.devices.block.nbd_device import MARGIN, KernelNbd
+from checkpointd.devices.block.overlay import DiskOverlay
+from checkpointd.devices.block.overlay_devices import OverlayDevices
+from checkpointd.devices.block.tracking import dm_era
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.disks import hotplug

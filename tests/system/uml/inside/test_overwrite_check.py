@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from checkpointd.block import volume
+from checkpointd.devices.block import volume
 from checkpointd.cli.main import main
 from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.store import OwnershipStore

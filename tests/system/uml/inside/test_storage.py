@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block import dm, geometry, io_stall
-from checkpointd.block.mirror import MirroredDisks
-from checkpointd.block.volume import loop_of
+from checkpointd.devices.block import dm, geometry, io_stall
+from checkpointd.devices.block.mirror import MirroredDisks
+from checkpointd.devices.block.volume import loop_of
 from checkpointd.cli.main import main
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import DaemonLock, OwnershipStore

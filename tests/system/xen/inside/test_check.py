@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from checkpointd.cli import main as cli
-from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
+from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack import autostart
 from checkpointd.hypervisor.xen.toolstack import xl as commands

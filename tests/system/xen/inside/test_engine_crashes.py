@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.xen.lib import Xenstore, open_libs
+from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state as states
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
 from checkpointd.util.errors import DomainBusyError

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from checkpointd.hypervisor.xen.lib import check, end_reason, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import check, end_reason, ffi, lib, open_libs
 from tests.support.lab.guests import TSC
 from tests.support.rigs.backends import XTAB
 from tests.support.rigs.bare_engine import LIMIT, MIB, PAGE, Engine, Truth
@@ -258,7 +258,7 @@ def test_precopy_without_dirty_pages_is_cheap(attach: Callable[..., Engine]) -> 
 
 HOLDER = """
 import sys, time
-from checkpointd.hypervisor.xen.lib import check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import check, ffi, lib, open_libs
 out, server = ffi.new("struct xen_domain **"), ffi.new("uint16_t *")
 check(lib.xen_domain_new(open_libs(), int(sys.argv[1]), 1 << 36, b"", out), "attach")
 check(lib.xen_p2m_init(out[0], False, server), "ioreq server")

@@ -17,15 +17,15 @@ from typing import Any, NamedTuple
 import pytest
 
 from checkpointd.hypervisor.base import DomainInfo, UnsafeOptions
-from checkpointd.hypervisor.xen import versions
+from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.colo.context import entries
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.lib import Xenstore, each_domain, lib, open_libs
-from checkpointd.hypervisor.xen.scratch import self_test
+from checkpointd.hypervisor.xen.core.lib import Xenstore, each_domain, lib, open_libs
+from checkpointd.hypervisor.xen import self_test
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import installation
-from checkpointd.stream.records import RecordType, split_records
-from checkpointd.stream.writer import record
+from checkpointd.wire.stream.records import RecordType, split_records
+from checkpointd.wire.stream.writer import record
 from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
 from tests.support.lab.guests import Guest
 from tests.support.rigs.backends import Table
@@ -52,7 +52,7 @@ CONFIGS = {"pvh": PVH, "hvm": HVM, "shim": Guest(NAME, memory=400, pages=64, rat
 OWNER = """
 import sys
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
-from checkpointd.hypervisor.xen.lib import open_libs
+from checkpointd.hypervisor.xen.core.lib import open_libs
 from checkpointd.hypervisor.xen.scratch.domain import ScratchDomain
 scratch = ScratchDomain(open_libs(), stub_kernel(), {"type": "pvh", "vcpus": 1})
 print(scratch.wait(), scratch._shell.pid, flush=True)

@@ -18,19 +18,19 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.hypervisor.xen.lib import open_libs
+from checkpointd.hypervisor.xen.core.lib import open_libs
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.receiver import DomainEntry, XlTimeouts
-from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
-from checkpointd.stream.files import read_chunks
-from checkpointd.stream.libxl import XlHeader
-from checkpointd.stream.reader import Record, StreamReader
-from checkpointd.stream.records import DomainHeader, ImageHeader, Layer, RecordType
-from checkpointd.stream.writer import encode
+from checkpointd.wire.stream.file_io import read_chunks
+from checkpointd.wire.stream.libxl import XlHeader
+from checkpointd.wire.stream.reader import Record, StreamReader
+from checkpointd.wire.stream.records import DomainHeader, ImageHeader, Layer, RecordType
+from checkpointd.wire.stream.writer import encode
 from checkpointd.util.proc import boot_id
 from tests.support import recorder
 from tests.support.fakes.parts import part

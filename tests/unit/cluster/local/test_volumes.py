@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.block import allocation
+from checkpointd.devices.block import allocation
 from checkpointd.cluster.local import volumes
 from checkpointd.ha.ownership import Lineage, Side, VolumeContent
 from checkpointd.ha.store import OwnershipStore

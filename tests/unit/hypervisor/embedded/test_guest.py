@@ -16,8 +16,8 @@ from checkpointd.hypervisor.embedded.host import bind
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.hypervisor.embedded.records import GuestContext, static_records
 from checkpointd.hypervisor.embedded.replay import replay
-from checkpointd.stream.verify import verify
-from checkpointd.stream.writer import write_image
+from checkpointd.wire.stream.verify import verify
+from checkpointd.wire.stream.writer import write_image
 from checkpointd.util.errors import DomainBusyError, HypervisorError, StateError
 from tests.support.fakes.bare_guest import UUID, Guest, entry, write_log
 

@@ -11,22 +11,23 @@ from types import SimpleNamespace
 
 import pytest
 
-from checkpointd.cluster.local import local_host
-from checkpointd.cluster.local.local_host import LocalHost
+from checkpointd.cluster.local import resource_manager
+from checkpointd.cluster.local.resource_manager import LocalHost
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
-from checkpointd.hypervisor.xen import inspection, versions
-from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen import inspection
+from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements
-from checkpointd.net import state as output_state
+from checkpointd.devices.net import state as output_state
 from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
@@ -278,7 +279,7 @@ OWNER = replace(HOST, name="beta", key="b")
 
 @pytest.fixture
 def local(hypervisor: XenHypervisor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalHost:
-    monkeypatch.setattr(local_host, "choose_hypervisor", lambda *_: hypervisor)
+    monkeypatch.setattr(resource_manager, "choose_hypervisor", lambda *_: hypervisor)
     monkeypatch.setattr(inspection, "free_memory", lambda: 1 << 30)
     monkeypatch.setenv("CHECKPOINTD_DISK_JOURNAL", "1MiB")
     return LocalHost(run_dir=tmp_path, state_dir=tmp_path / "state", host=HOST)

@@ -10,10 +10,10 @@ import _cffi_backend
 import pytest
 
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.hypervisor.xen import versions
-from checkpointd.hypervisor.xen.lib import end_reason, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.core.lib import end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.toolstack import xl
-from checkpointd.net.base import NullOutput
+from checkpointd.devices.net.base import NullOutput
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 from tests.support.fakes.scripts import script
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from checkpointd.hypervisor.xen import domain as domains
-from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.recovery import cleanup, supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError

@@ -103,7 +103,7 @@ def savers(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Processes that save the domain."""
     found: list[int] = []
     monkeypatch.setattr(
-        "checkpointd.hypervisor.xen.toolstack.migration_detect.helper_of", lambda _: found[0] if found else None
+        "checkpointd.hypervisor.xen.core.migration_detect.helper_of", lambda _: found[0] if found else None
     )
     return found
 

@@ -1,6 +1,6 @@
 """The COLO policy, the scheduler and the waiting frames, against a seeded model of clients and a secondary VM.
 
-The model connects the three like primary/colo/driver.py. Each workload also runs under Remus, for comparison.
+The model connects the three like primary/colo_driver.py. Each workload also runs under Remus, for comparison.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from checkpointd.primary.colo.driver import REQUEST_INTERVAL_NS
+from checkpointd.primary.colo_driver import REQUEST_INTERVAL_NS
 from checkpointd.primary.colo.policy import GRACE_INTERVALS, ColoPolicy
 from checkpointd.primary.colo.problems import NOT_PROTECTED
-from checkpointd.primary.colo.waiting_frames import Releases, WaitingFrames
+from checkpointd.primary.colo.pending_output import Releases, WaitingFrames
 from checkpointd.primary.machine.scheduler import Colo, Scheduler, Trigger
 from checkpointd.wire.frames import Vouch
 from checkpointd.wire.messages import ColoReport

@@ -11,8 +11,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from checkpointd.block.out_of_sync import OutOfSync
-from checkpointd.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.devices.block.out_of_sync import OutOfSync
+from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLogOverflowError
 from checkpointd.primary.disk import capture

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block.io_stall import Stall
+from checkpointd.devices.block.io_stall import Stall
 from checkpointd.daemon.status import ScrubStatus
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES

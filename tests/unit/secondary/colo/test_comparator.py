@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.net.packets import parse_ethernet
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packets import parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
 from checkpointd.wire.messages import Divergence
 from tests.support.ethernet import ACK, FIN, RST, SYN, V4, V6, sack, virtio

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.superblock import EpochId, journal_of
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.journal_superblock import EpochId, journal_of
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.store import REFRESH, scan_journal
 from tests.support.chaos.power_cuts import MemoryLog

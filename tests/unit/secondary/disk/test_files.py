@@ -12,8 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block import io_stall
-from checkpointd.block.io_stall import PendingCalls
+from checkpointd.devices.block import io_stall
+from checkpointd.devices.block.io_stall import PendingCalls
 from checkpointd.native import async_write
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.native.extents import Runs

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.block.superblock import DiskState, EpochId, journal_of
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.files import UndoFile
 from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK, VolumeFingerprint

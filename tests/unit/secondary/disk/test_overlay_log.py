@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from checkpointd.block.superblock import BLOCK, DiskState
-from checkpointd.block.write_set import Write, WriteSet
+from checkpointd.devices.block.journal_superblock import BLOCK, DiskState
+from checkpointd.devices.block.write_set import Write, WriteSet
 from checkpointd.secondary.disk import DiskStore
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from tests.support.chaos.power_cuts import DISKS, OVERLAY, SECTOR, ColoPowerCutScenario, DiskGuaranteeError, MemoryLog

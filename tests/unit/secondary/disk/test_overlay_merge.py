@@ -10,11 +10,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block.tracking.baseline import REGION_BYTES, difference
-from checkpointd.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, difference
+from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError, files
-from checkpointd.secondary.disk.records import UnchangedRegion
+from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from checkpointd.block.overlay import DiskOverlay
-    from checkpointd.block.tracking.baseline import Baseline
+    from checkpointd.devices.block.overlay import DiskOverlay
+    from checkpointd.devices.block.tracking.baseline import Baseline
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes

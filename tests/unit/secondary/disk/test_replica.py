@@ -11,11 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block.superblock import AREAS, EpochId, journal_of
-from checkpointd.block.write_set import WriteSet
+from checkpointd.devices.block.journal_superblock import AREAS, EpochId, journal_of
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError
-from checkpointd.secondary.disk.records import UnchangedRegion
+from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
 from checkpointd.secondary.receive.budget import Budget

@@ -12,9 +12,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block import superblock
-from checkpointd.block.superblock import BLOCK, DiskState, EpochId, Superblock, UndoEnd, UndoState
-from checkpointd.block.write_set import RUN, Extent, WriteSet
+from checkpointd.devices.block import journal_superblock
+from checkpointd.devices.block.journal_superblock import BLOCK, DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.devices.block.write_set import RUN, Extent, WriteSet
 from checkpointd.secondary.disk import (
     DirectFile,
     DiskFailedError,
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from checkpointd.block.overlay import DiskOverlay
+    from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.secondary.disk.files import File
     from checkpointd.wire.frames import BytesLike
 
@@ -350,7 +350,7 @@ def test_journal_of_other_format_needs_resync(
         store.admit(WriteSet([write()]))
         store.commit(EpochId(1, number))
         store.sync()
-    monkeypatch.setattr(superblock, "_MAGIC", b"checkpointd volumes 0")
+    monkeypatch.setattr(journal_superblock, "_MAGIC", b"checkpointd volumes 0")
     monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
     store = reopened(files)
     assert store.state is DiskState.UNKNOWN

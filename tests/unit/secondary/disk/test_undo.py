@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.block.superblock import EpochId, journal_of
+from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.cli.status import replica_disk_notes
 from checkpointd.daemon.status import ReplicaDiskStatus, ReplicaStatus
 from checkpointd.native.write_log import REGION_BYTES

@@ -25,9 +25,9 @@ from checkpointd.secondary.receive.content import (
     ZERO,
     Part,
 )
-from checkpointd.stream.libxl import Emulator, EmulatorId, LibxlType
-from checkpointd.stream.records import RecordType
-from checkpointd.stream.writer import record
+from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.wire.compression import DELTA, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, U32_MAX, FrameError, Header, Kind, PartEnd, seal

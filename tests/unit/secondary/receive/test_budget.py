@@ -20,10 +20,10 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import Part
-from checkpointd.secondary.receive.receiver import EpochReceiver
-from checkpointd.secondary.replica.worker import ReplicaWorker
-from checkpointd.stream.records import RecordType
-from checkpointd.stream.writer import record
+from checkpointd.secondary.guest.receiver import EpochReceiver
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Hello

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.secondary.receive.receiver import PREFETCH_DEPTH, Prefetcher
+from checkpointd.secondary.guest.receiver import PREFETCH_DEPTH, Prefetcher
 
 
 class Jobs:

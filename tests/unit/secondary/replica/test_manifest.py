@@ -19,9 +19,9 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, ZERO
 from checkpointd.secondary.replica import ImageFiles, Replica, ReplicaState
 from checkpointd.secondary.replica.manifest import ImageManifest
-from checkpointd.secondary.replica.worker import ReplicaWorker
-from checkpointd.stream.libxl import LibxlType
-from checkpointd.stream.writer import record
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.wire.stream.libxl import LibxlType
+from checkpointd.wire.stream.writer import record
 from checkpointd.util.proc import HostIdentity, boot_id
 from tests.support.fakes.disk_writes import no_disks, no_record
 from tests.support.fakes.parts import part

@@ -23,11 +23,11 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.secondary.replica import NoSpaceError, Replica, ReplicaState
 from checkpointd.secondary.replica.export import ImageExporter
-from checkpointd.stream.image import read_image
-from checkpointd.stream.libxl import LibxlType
-from checkpointd.stream.records import DomainType, RecordType
-from checkpointd.stream.verify import verify
-from checkpointd.stream.writer import headers, record
+from checkpointd.wire.stream.image import read_image
+from checkpointd.wire.stream.libxl import LibxlType
+from checkpointd.wire.stream.records import DomainType, RecordType
+from checkpointd.wire.stream.verify import verify
+from checkpointd.wire.stream.writer import headers, record
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem

@@ -23,14 +23,14 @@ from checkpointd.hypervisor.xen.colo.context import CheckpointContext, with_msrs
 from checkpointd.hypervisor.xen.colo.rollback import CONSOLE_PFN, STORE_PFN, DomainRollback, release_domain
 from checkpointd.hypervisor.xen.colo.store_ring import CONNECTION, FEATURES, REQ_CONS, REQ_PROD, RSP_CONS, RSP_PROD
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
-from checkpointd.hypervisor.xen.lib import Xenstore, ffi, lib
+from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED
 from checkpointd.secondary.replica import Replica
-from checkpointd.stream.bodies import HvmParams, TscInfo, page_data_head
-from checkpointd.stream.records import HEADERS_SIZE, TYPE_SHIFT, PageType, RecordType
-from checkpointd.stream.writer import record_header
+from checkpointd.wire.stream.bodies import HvmParams, TscInfo, page_data_head
+from checkpointd.wire.stream.records import HEADERS_SIZE, TYPE_SHIFT, PageType, RecordType
+from checkpointd.wire.stream.writer import record_header
 from checkpointd.util.errors import HypervisorError, StateError
 from tests.support.fakes.dom0 import RAM, Dom0
 from tests.support.fakes.libxen import DOMID

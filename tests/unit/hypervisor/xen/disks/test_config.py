@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.block import kernel_modules, shared_storage
+from checkpointd.devices.block import kernel_modules, shared_storage
 from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.util.errors import HypervisorError
 

@@ -14,11 +14,11 @@ from typing import IO
 
 import pytest
 
-from checkpointd.block import dm, open_volume, volume
-from checkpointd.block.nbd_server import NbdServer
-from checkpointd.block.superblock import DiskState, EpochId, Superblock, journal_of
-from checkpointd.block.tracking import dm_era
-from checkpointd.block.volume import identity, user_of
+from checkpointd.devices.block import dm, open_volume, volume
+from checkpointd.devices.block.nbd_server import NbdServer
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, journal_of
+from checkpointd.devices.block.tracking import dm_era
+from checkpointd.devices.block.volume import identity, user_of
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import DaemonLock, OwnershipStore
@@ -35,7 +35,7 @@ INSTALLED = ROOT / "deploy/xen/block-checkpointd"
 
 
 class Mapper:
-    """Fakes block/dm.py: devices by name, each with its kind and its volume."""
+    """Fakes devices/block/dm.py: devices by name, each with its kind and its volume."""
 
     def __init__(self) -> None:
         self.devices: dict[str, tuple[str, str]] = {}

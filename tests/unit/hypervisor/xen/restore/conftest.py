@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica import Replica
 from tests.support.fakes.xl import FakeDomains

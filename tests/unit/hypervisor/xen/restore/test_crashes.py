@@ -16,7 +16,7 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.xen.restore import orphans
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import DomainEntry, XlTimeouts
-from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
 from checkpointd.util.spawn import module_command

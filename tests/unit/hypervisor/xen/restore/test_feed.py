@@ -11,8 +11,8 @@ from dataclasses import replace
 import pytest
 
 from checkpointd.hypervisor.xen.restore.feed import Feed
-from checkpointd.stream.records import RecordType
-from checkpointd.stream.remus import seal
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.remus import seal
 from tests.support.fakes.xl_guest import (
     INFO,
     NR_PFNS,

@@ -10,8 +10,8 @@ import pytest
 
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.xen.restore import garp
-from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
-from checkpointd.net import garp as announce
+from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.devices.net import garp as announce
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from tests.support.fakes.xl import FakeDomains

@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.hypervisor.xen.restore import domains as xen_domains
 from checkpointd.hypervisor.xen.restore.receiver import XlReceiver, XlTimeouts
-from checkpointd.hypervisor.xen.restore.restorer import AFTER_DESTROY, RESTART, XlRestorer, max_start_time
+from checkpointd.hypervisor.xen.restorer import AFTER_DESTROY, RESTART, XlRestorer, max_start_time
 from checkpointd.util.errors import HypervisorError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script

@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from checkpointd.block import overlay_devices
+from checkpointd.devices.block import overlay_devices
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import EndReason, NoCompleteCheckpointError
@@ -22,7 +22,7 @@ from checkpointd.util.proc import boot_id
 from tests.support.fakes.xl_guest import UUID, failover_log_in, warm_up
 
 if TYPE_CHECKING:
-    from checkpointd.hypervisor.xen.restore.restorer import XlRestorer
+    from checkpointd.hypervisor.xen.restorer import XlRestorer
     from tests.support.fakes.xl import FakeDomains
     from tests.support.fakes.xl_guest import Guest
 

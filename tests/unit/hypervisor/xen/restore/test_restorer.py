@@ -14,9 +14,9 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
-from checkpointd.hypervisor.xen.restore.restorer import RESTART, XlRestorer
-from checkpointd.stream.records import RecordType
-from checkpointd.stream.writer import record
+from checkpointd.hypervisor.xen.restorer import RESTART, XlRestorer
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import identify
 from tests.support.fakes.xl import FakeDomains

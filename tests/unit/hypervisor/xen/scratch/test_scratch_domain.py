@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.hypervisor.xen import lib as xen
+from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.scratch import domain
 from checkpointd.hypervisor.xen.scratch.domain import ScratchDomain
 from checkpointd.util.errors import HypervisorError

@@ -14,8 +14,8 @@ from checkpointd.hypervisor.xen.restore.feed import Feed
 from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, XlTimeouts
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.native import Bitmap
-from checkpointd.stream.records import DomainType, RecordType
-from checkpointd.stream.writer import headers, record
+from checkpointd.wire.stream.records import DomainType, RecordType
+from checkpointd.wire.stream.writer import headers, record
 from tests.support.fakes.xl_guest import RESERVATION
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.xen import libraries
+from checkpointd.hypervisor.xen.core import libraries
 from checkpointd.hypervisor.xen.toolstack import installation, requirements
 from checkpointd.hypervisor.xen.toolstack.installation import XenPaths
 from tests.support.fakes.scripts import script

@@ -1,0 +1,68 @@
+"""Runs benchmark scenarios, and prints their results."""
+
+from __future__ import annotations
+
+import json
+from enum import Enum, auto
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from checkpointd.admin.bench import report
+from checkpointd.admin.bench.host_info import StealTime, host_info
+from checkpointd.util.errors import UsageError
+
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Callable, Collection, Iterable, Mapping
+
+    from checkpointd.admin.bench.host_info import HostInfo
+    from checkpointd.admin.bench.results import Measurement
+
+
+class Size(Enum):
+    SMALL = auto()  # takes seconds, and only shows that the scenario runs
+    FULL = auto()
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments that run() reads, and `scenarios`."""
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO")
+    parser.add_argument("--smallest", action="store_true", help="run for seconds only; the results are not meaningful")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument(
+        "--report", type=Path, metavar="FILE", help="replace each scenario's table in this Markdown file"
+    )
+
+
+def require_known(names: Iterable[str], known: Collection[str]) -> None:
+    """Raise UsageError if a scenario does not exist."""
+    if unknown := [name for name in names if name not in known]:
+        raise UsageError(f"Unknown scenario: {', '.join(unknown)}. Choose from: {', '.join(known)}.")
+
+
+def run(
+    scenarios: Mapping[str, Callable[[Size, HostInfo], Iterable[Measurement]]],
+    args: argparse.Namespace,
+    output: Callable[[str], object],
+) -> dict[str, list[Measurement]]:
+    """Run these scenarios in order, pass each line of the results to `output` as soon as it is known, and return the
+    measurements by scenario. Raises BenchError, and UsageError if `args.report` has no section for a scenario.
+    """
+    host, size = host_info(), Size.SMALL if args.smallest else Size.FULL
+    progress: Callable[[str], object] = (lambda _: None) if args.json else output
+    results: dict[str, list[Measurement]] = {}
+    stolen: dict[str, float] = {}
+    progress(str(host))
+    for name, scenario in scenarios.items():
+        progress(f"{name}:")
+        results[name], steal_time = [], StealTime()
+        for measurement in scenario(size, host):
+            results[name].append(measurement)
+            progress(report.line(measurement))
+        stolen[name] = steal_time.share
+        progress(f"  {report.stolen_text(stolen[name])}")
+        if args.report:
+            report.put_section(args.report, name, report.as_markdown(results[name], host, stolen[name]))
+    if args.json:
+        output(json.dumps(report.as_json(results, host, stolen)))
+    return results

@@ -1,0 +1,128 @@
+"""Writes one directory per machine with all that it needs to run an etcd member, or to connect to etcd.
+
+OUT/ca/ca.crt, ca.key                     the certificate authority, which is kept for later hosts
+OUT/NAME/ca.crt, client.crt, client.key   for `cluster join --certificates`
+OUT/NAME/member.crt, member.key           only for a member, as are the following
+OUT/NAME/etcd.env                         its name and URLs
+OUT/NAME/token                            the bootstrap token, only for the first members; setup-etcd deletes it
+OUT/NAME/setup-etcd                       a shell script, because a member need not have checkpointd
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import secrets
+import tempfile
+from dataclasses import dataclass
+from importlib import resources
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.admin.cluster import certificates
+from checkpointd.admin.cluster.hosts import check_name
+from checkpointd.cluster.etcd import CLIENT_PORT
+from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
+from checkpointd.util import atomic
+from checkpointd.util.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+PEER_PORT: Final = 2380
+AUTHORITY: Final = "ca"  # the directory of the CA
+SCRIPT: Final = "setup-etcd"
+BOOTSTRAP_FILE: Final = "token"
+_CA_KEY: Final = "ca.key"
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    name: str
+    address: str | None  # the IP address of its etcd member; None: it is only a client
+
+    @classmethod
+    def parse(cls, text: str) -> Machine:
+        """Parse NAME or NAME=ADDRESS. Raises UsageError."""
+        name, separator, given = text.partition("=")
+        if check_name(name) == AUTHORITY:
+            raise UsageError(f"The name {AUTHORITY} is reserved for the certificate authority. Choose another one.")
+        if not separator:
+            return cls(name, None)
+        try:
+            address = ipaddress.ip_address(given)
+        except ValueError:
+            address = None
+        if address is None or address.is_unspecified or "%" in given:
+            raise UsageError(f"{given!r} is not an IP address on which etcd can listen. Use {name}=192.0.2.1.")
+        return cls(name, str(address))
+
+    def url(self, port: int) -> str:
+        return f"https://[{self.address}]:{port}" if ":" in str(self.address) else f"https://{self.address}:{port}"
+
+
+def endpoints(machines: Sequence[Machine]) -> str:
+    """Return the value for `cluster join --etcd`."""
+    return ",".join(machine.url(CLIENT_PORT) for machine in machines if machine.address)
+
+
+def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
+    """Write the bundles that do not exist yet, and return their machines. Those with an address must be all members.
+
+    If `out` has no CA, one is created, and the members bootstrap a new etcd cluster. Otherwise they join the existing
+    one. Raises UsageError and OSError.
+    """
+    members = [machine for machine in machines if machine.address]
+    if len({each.name for each in machines}) < len(machines) or len({each.address for each in members}) < len(members):
+        raise UsageError("A name or an address is given twice. Nothing was written. List each machine once.")
+    bundles: dict[str, Mapping[str, bytes]] = {}
+    token = None
+    if (out / AUTHORITY).exists():
+        authority = certificates.Credential(*((out / AUTHORITY / n).read_bytes() for n in (CA_CERTIFICATE, _CA_KEY)))
+    elif not members:
+        raise UsageError(
+            f"{out} has no certificate authority. Pass the directory of the first run as --out, or list the members of "
+            "a new etcd as NAME=ADDRESS."
+        )
+    elif taken := [each.name for each in machines if (out / each.name).exists()]:
+        raise UsageError(f"{out / taken[0]} exists, but {out / AUTHORITY} does not. Choose an empty directory.")
+    else:
+        authority, token = certificates.create_authority(), secrets.token_hex(16)
+        bundles[AUTHORITY] = {CA_CERTIFICATE: authority.certificate, _CA_KEY: authority.key}
+    new = [machine for machine in machines if not (out / machine.name).exists()]
+    bundles |= {machine.name: _bundle(authority, machine, members, token) for machine in new}
+    atomic.make_directory(out)
+    with tempfile.TemporaryDirectory(dir=out) as staging:  # so that a full disk leaves no partial bundle
+        for name, files in bundles.items():
+            atomic.make_directory(Path(staging, name))
+            for file, content in files.items():
+                atomic.put(Path(staging, name), file, content)
+        for name in bundles:
+            Path(staging, name).rename(out / name)
+    atomic.fsync_directory(out)
+    return new
+
+
+def _bundle(
+    authority: certificates.Credential, machine: Machine, members: Sequence[Machine], token: str | None
+) -> dict[str, bytes]:
+    client = certificates.issue(authority, machine.name)
+    files = {CA_CERTIFICATE: authority.certificate, CLIENT_CERTIFICATE: client.certificate, CLIENT_KEY: client.key}
+    if machine.address is None:
+        return files
+    # etcd checks a peer's source address against its certificate. Between members on one machine that is 127.0.0.1.
+    member = certificates.issue(authority, machine.name, [machine.address, "127.0.0.1", machine.name])
+    settings = {
+        "NAME": machine.name,
+        "LISTEN_CLIENT_URLS": machine.url(CLIENT_PORT),
+        "ADVERTISE_CLIENT_URLS": machine.url(CLIENT_PORT),
+        "LISTEN_PEER_URLS": machine.url(PEER_PORT),
+        "INITIAL_ADVERTISE_PEER_URLS": machine.url(PEER_PORT),
+        "INITIAL_CLUSTER": ",".join(f"{each.name}={each.url(PEER_PORT)}" for each in members),
+    }
+    return files | {
+        "member.crt": member.certificate,
+        "member.key": member.key,
+        "etcd.env": "".join(f"ETCD_{name}={value}\n" for name, value in settings.items()).encode(),
+        SCRIPT: resources.files("checkpointd.admin.cluster").joinpath(f"{SCRIPT}.sh").read_bytes(),
+        **({BOOTSTRAP_FILE: f"{token}\n".encode()} if token else {}),
+    }

@@ -1,0 +1,517 @@
+"""The operator's commands for a cluster: protect, unprotect, start, switchover, drain and undrain.
+
+A command validates its input, changes one spec or host in etcd, wakes the agents, and then watches their reports. The
+agents do the work, so interrupting a command changes nothing. An error that is raised before any change includes
+"Nothing was changed."
+"""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+
+from checkpointd.admin.cluster.client import UNCHANGED
+from checkpointd.cluster.local.pair_state import PairState
+from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine.actions import View
+from checkpointd.cluster.machine.placement import Placement
+from checkpointd.cluster.reports import DomainState
+from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec
+from checkpointd.cluster.summary import GuestState
+from checkpointd.daemon.units import SECOND, format_duration
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.util import codec, selector
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import (
+    CheckpointdError,
+    ClusterError,
+    NoSuchDomainError,
+    OwnershipError,
+    ProtectionLostError,
+    RefusedError,
+    UnsupportedGuestError,
+    UsageError,
+)
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from checkpointd.admin.cluster.client import ClusterClient, Survey
+    from checkpointd.cluster.schema import Host
+
+POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
+# s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a
+# problem from before the command takes as long to disappear.
+PATIENCE: Final = 10.0
+SLOW_CALL: Final = 120.0  # s for a request that runs the toolstack or LVM
+# The details of a guest that waits for its turn.
+_QUEUED: Final = ("awaiting-standby", problems.SYNC_QUEUED.code, problems.AWAITING_FAILOVER.code)
+
+Options: TypeAlias = Mapping[str, str]  # of a guest's primary, as in GuestSpec
+
+
+class Output(Protocol):
+    """Where a command reports to the operator."""
+
+    def line(self, text: str) -> None:
+        """Report a result."""
+
+    def progress(self, text: str) -> None:
+        """Report what the command is waiting for. Called at every poll."""
+
+
+class Operations:
+    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal.
+
+    `timeout`: ns from now after which it stops waiting; None: no limit.
+    """
+
+    def __init__(self, client: ClusterClient, output: Output, timeout: int | None = None) -> None:
+        self._client, self._output, self._timeout = client, output, timeout
+        self._started = time.monotonic()
+        self._true_since: dict[str, float] = {}  # see _has_lasted()
+
+    # ------------------------------------------------------------ protect
+
+    def protect(
+        self,
+        guest: str,
+        *,
+        standby: str | None = None,
+        overwrite: bool = False,
+        options: Callable[[Options], Options] = dict,
+        wait: bool = True,
+    ) -> None:
+        """Add a running guest to the cluster, or change one that is in it. `overwrite`: the standby's existing volumes.
+        `options` returns the guest's new options for its old ones, or raises UsageError.
+        """
+        survey = self._await_secondaries(standby)
+        wanted = survey.host(standby) if standby else None
+        if known := survey.find(guest):
+            uuid = self._select(survey, guest)
+            old = survey.state.guests[uuid].spec.options
+            self._reconfigure(survey, uuid, wanted, options(old), overwrite=overwrite, wait=wait)
+        else:
+            uuid = self._add(survey, guest, wanted, options({}), overwrite=overwrite)
+        should_run = known is None or known.state is not GuestState.STOPPED
+        if wait and should_run and (problem := self._await_protection(uuid)):
+            raise ProtectionLostError(problem)
+
+    def _await_secondaries(self, standby: str | None) -> Survey:
+        """Return the current state. If the only possible standbys have just joined or booted, first wait for their
+        secondaries, at most PATIENCE.
+        """
+        while True:
+            survey = self._begin()
+            ready = {host.name: survey.reports[host.id].secondary_ready for host in survey.hosts_up if not host.drain}
+            enough = ready.get(standby, True) if standby else sum(ready.values()) >= min(2, len(ready))
+            if enough or self._has_lasted("secondaries", True):
+                return survey
+            self._output.progress("Waiting for the secondaries to start.")
+            time.sleep(POLL * self._client.factor)
+
+    def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, *, overwrite: bool) -> str:
+        owner, info = self._locate(survey, name)
+        if known := survey.find(info.uuid):
+            raise UsageError(f"This guest is in the cluster as {known.name}. {UNCHANGED} Use that name.")
+        if survey.find(info.name):
+            raise UsageError(f"Another guest of the cluster is named {info.name}. {UNCHANGED} Rename this one.")
+        if owner.drain:
+            raise ClusterError(f"{owner.name} is drained. {UNCHANGED} Run `checkpointd undrain {owner.name}`.")
+        old = survey.state.guests.get(info.uuid)
+        term = max(self._last_pair_term(survey, owner, info), old.record.term if old else 0) + 1
+        spec = GuestSpec(info=info, options=options)
+        self._require_mode(spec, owner)
+        standby = self._admit(survey, spec, owner, wanted, overwrite=overwrite)
+        guest = Guest(replace(spec, preferred_standby=standby.id), ClusterRecord(term, owner.id, None, Cause.PROTECT))
+        store = self._client.store
+        if old is None:
+            written = store.add_guest(info.uuid, guest) == guest
+        else:  # the record first: the agents ignore it while the guest is unmanaged
+            swapped = store.swap(info.uuid, old.record, guest.record) == guest.record
+            written = swapped and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec
+        self._commit(survey, written, standby)
+        self._output.line(f"{info.name} runs on {owner.name}. Standby: {standby.name}.")
+        return info.uuid
+
+    def _reconfigure(
+        self, survey: Survey, uuid: str, wanted: Host | None, options: Options, *, overwrite: bool, wait: bool
+    ) -> None:
+        guest = survey.state.guests[uuid]
+        spec, chosen = replace(guest.spec, options=options), None
+        if spec.options != guest.spec.options:
+            self._require_mode(spec, survey.owner(uuid))
+        needs_standby = guest.record.standby is None and spec.desired is Desired.RUNNING
+        if needs_standby or (wanted and wanted.id != guest.record.standby):
+            chosen = self._admit(survey, spec, survey.owner(uuid), wanted, overwrite=overwrite)
+            spec = replace(spec, preferred_standby=chosen.id)
+        self._update(survey, uuid, spec, chosen)
+        if wanted and guest.record.standby not in (None, wanted.id):
+            self._output.line(f"{wanted.name} is preferred from the next choice of a standby. The present one stays.")
+        if spec.options != guest.spec.options:
+            flags = " ".join(f"--{name}={value}" for name, value in sorted(spec.options.items()))
+            self._output.line(f"Options of {spec.name}: {flags or 'none'}.")
+            if wait and guest.record.standby:  # the primary restarts in a new term
+                for now in self._surveys(f"{spec.name} still has its old options"):
+                    if now.guest(uuid).term > guest.record.term or self._is_stuck(now, uuid):
+                        break
+
+    def _require_mode(self, spec: GuestSpec, owner: Host) -> None:
+        """Raise UnsupportedGuestError if the guest's primary would refuse its --mode."""
+        if spec.options.get("mode") != "colo":
+            return
+        try:
+            reply = self._client.rpc.call(owner, "check_colo", timeout=SLOW_CALL, info=spec.info)
+        except CheckpointdError as error:
+            raise type(error)(f"Cannot check --mode colo on {owner.name}. {error} {UNCHANGED}") from error
+        if reply is not None:
+            problem = codec.decode(Problem, reply, lenient=True)
+            raise UnsupportedGuestError(f"{spec.name}: {problem.message} {UNCHANGED} {problem.hint}")
+
+    def _locate(self, survey: Survey, guest: str) -> tuple[Host, DomainInfo]:
+        """Return the host that runs a guest, and its description. A domain ID is one of this host."""
+        local = selector.as_domid(guest) is not None
+        hosts = [host for host in survey.hosts_up if not local or host.id == self._client.host]
+        found = []
+        for host, result in self._client.rpc.call_all(hosts, "describe_guest", timeout=SLOW_CALL, name=guest).items():
+            if not isinstance(result, CheckpointdError):
+                found.append((survey.state.hosts[host], codec.decode(DomainInfo, result, lenient=True)))
+            elif not isinstance(result, NoSuchDomainError):
+                raise type(result)(f"{survey.state.hosts[host].name}: {result}")
+        if not found:
+            down = ", ".join(host.name for host in survey.summary.hosts if not host.up)
+            advice = f"Start the guest, or the agent on {down}." if down else "Start the guest first."
+            raise NoSuchDomainError(f"No reachable host runs a guest {guest}. {UNCHANGED} {advice}")
+        if len(found) > 1:
+            places = " and ".join(sorted(f"{host.name} ({info.uuid})" for host, info in found))
+            raise UsageError(f"{guest} exists on {places}. {UNCHANGED} Give the UUID, or destroy the stale domain.")
+        return found[0]
+
+    def _last_pair_term(self, survey: Survey, owner: Host, info: DomainInfo) -> int:
+        """Return the highest term that a host has stored for the guest. Raises unless its pair has been dissolved."""
+        term = 0
+        for id_, result in self._client.rpc.call_all(
+            survey.hosts_up, "pair_state", timeout=SLOW_CALL, uuid=info.uuid
+        ).items():
+            if isinstance(result, CheckpointdError):
+                raise type(result)(f"{result} {UNCHANGED}")
+            pair, host, name = codec.decode(PairState, result, lenient=True), survey.state.hosts[id_].name, info.name
+            if pair.managed:
+                raise ClusterError(f"{host} is still releasing {name} after `unprotect`. {UNCHANGED} Retry.")
+            if id_ == owner.id and pair.obstacle:
+                raise OwnershipError(f"{host}: {pair.obstacle.message} {UNCHANGED} {pair.obstacle.hint}")
+            term = max(term, pair.term)
+        return term
+
+    def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, overwrite: bool) -> Host:
+        """Return the first candidate that accepts the guest as its standby, and has created its volumes."""
+        if wanted:
+            self._require_available(survey, wanted, owner, spec.name)
+        view = View(
+            host=owner.id, cluster=survey.state, quorum=True, local=survey.reports[owner.id], peers=survey.reports
+        )
+        refusals = []
+        for host in [wanted] if wanted else Placement(view).candidates(spec.info.uuid):
+            try:
+                reply = self._client.rpc.call(
+                    host, "prepare_standby", timeout=SLOW_CALL, spec=spec, owner=owner, overwrite=overwrite
+                )
+                if reply is None:
+                    return host
+                refusals.append(f"{host.name}: {codec.decode(Problem, reply, lenient=True)}")
+            except CheckpointdError as error:
+                refusals.append(f"{host.name}: {error}")
+        if not refusals:
+            raise ClusterError(
+                f"No other host is up and ready to be the standby of {spec.name}. {UNCHANGED} Start or undrain one, or "
+                "run `checkpointd cluster join` on a new one."
+            )
+        who = f"{wanted.name} cannot" if wanted else "No host can"
+        raise RefusedError("\n  ".join([f"{who} be the standby of {spec.name}. {UNCHANGED}", *refusals]))
+
+    def _await_protection(self, uuid: str) -> str | None:
+        """Wait until the guest is protected. Return the reason if the agents cannot protect it."""
+        for survey in self._surveys("The guest is not protected yet"):
+            guest = survey.guest(uuid)
+            if guest.state is GuestState.PROTECTED:
+                self._output.line(f"{guest.name} is protected by {guest.standby}.")
+                break
+            if self._is_stuck(survey, uuid) or guest.state is GuestState.STOPPED:
+                return f"{guest.name} is {guest.state}. {guest.detail}"
+            self._output.progress(f"{guest.name}: {guest.detail.message if guest.detail else guest.state}")
+        return None
+
+    # ------------------------------------------------------------ unprotect and start
+
+    def unprotect(self, guest: str, *, purge: bool = False) -> None:
+        """Take a guest out of the cluster. `purge`: remove its volumes on all hosts but its owner."""
+        survey = self._begin()
+        uuid = self._select(survey, guest, unmanaged=True)
+        owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
+        if spec.desired is not Desired.UNMANAGED and survey.guest(uuid).state is GuestState.SWITCHING:
+            raise ClusterError(f"{spec.name} is being moved or booted. {UNCHANGED} Retry when that has completed.")
+        if purge:
+            self._require_owners_copy(survey, uuid)
+        self._update(survey, uuid, replace(spec, desired=Desired.UNMANAGED, move_to=None))
+        for survey in self._surveys(f"{spec.name} is not released yet"):
+            holders = [host for host in survey.hosts_up if survey.report(host.id, uuid).stored]
+            owner = survey.state.hosts.get(survey.state.guests[uuid].record.owner, owner)
+            if not holders and owner.id in survey.reports:
+                break
+            problem = next((each for host in holders if (each := survey.report(host.id, uuid).problem)), None)
+            if self._has_lasted(uuid, bool(problem) or owner.id not in survey.reports):
+                raise ClusterError(f"{spec.name} is not released yet. {problem or f'{owner.name} is unreachable.'}")
+            self._output.progress(f"Waiting for {', '.join(host.name for host in holders or [owner])}.")
+        running = survey.report(owner.id, uuid).domain is not DomainState.ABSENT
+        self._output.line(f"{spec.name} {'keeps running' if running else 'stays'} on {owner.name}, unprotected.")
+        if spec.info.disks:
+            others = [host for host in survey.state.hosts.values() if host.id != owner.id]
+            if purge:
+                self._purge(uuid, others)
+            else:
+                command = f"checkpointd unprotect {shlex.quote(spec.name)} --purge"
+                self._output.line(f"Its replica volumes were kept. `{command}` removes them.")
+
+    def _require_owners_copy(self, survey: Survey, uuid: str) -> None:
+        """Raise OwnershipError if other hosts have a copy of the guest's disks, and its owner has none."""
+        owner, name = survey.owner(uuid), survey.state.guests[uuid].spec.name
+        report = survey.report(owner.id, uuid)
+        holders = " and ".join(
+            sorted(host.name for host in survey.hosts_up if survey.report(host.id, uuid).has_volumes)
+        )
+        if holders and not (report.has_volumes or report.domain is DomainState.RUNNING):
+            raise OwnershipError(
+                f"{owner.name} has no valid copy of the disks of {name}, so that on {holders} may be the only copy. "
+                f"{UNCHANGED} To destroy it, first run `checkpointd discard {shlex.quote(name)}` there."
+            )
+
+    def _purge(self, uuid: str, hosts: list[Host]) -> None:
+        results = self._client.rpc.call_all(hosts, "purge_volumes", timeout=SLOW_CALL, uuid=uuid)
+        failures = []
+        for host in sorted(hosts, key=lambda host: host.name):
+            if isinstance(result := results[host.id], CheckpointdError):
+                failures.append(f"{host.name}: {result}")
+            elif result:
+                self._output.line(f"Removed on {host.name}: {', '.join(result)}.")
+        if failures:
+            raise ClusterError("\n  ".join(["Volumes may remain on these hosts. Repeat the command later.", *failures]))
+
+    def start(self, guest: str) -> None:
+        """Boot a stopped guest on its owner, and wait until it is protected or cannot be."""
+        survey = self._begin()
+        uuid = self._select(survey, guest)
+        owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
+        self._update(survey, uuid, replace(spec, desired=Desired.RUNNING))
+        for survey in self._surveys(f"{spec.name} is not running yet"):
+            now = survey.guest(uuid)
+            if survey.is_running(uuid):
+                self._output.line(f"{spec.name} runs on {now.host}.")
+                break
+            if self._is_stuck(survey, uuid) or now.state is GuestState.STOPPED:
+                raise ClusterError(f"{spec.name} has not started on {owner.name}. {now.detail}")
+        self._report_protection(uuid)
+
+    def _report_protection(self, uuid: str) -> None:
+        if problem := self._await_protection(uuid):
+            self._output.line(problem)
+
+    # ------------------------------------------------------------ switchover and drain
+
+    def switchover(self, guest: str, to: str | None = None) -> None:
+        """Move a running guest to the host `to`, by default its standby. Then wait until it is protected again."""
+        survey = self._begin()
+        uuid = self._select(survey, guest)
+        target = survey.host(to) if to else None
+        while self._may_become_protected(survey, uuid):
+            time.sleep(POLL * self._client.factor)
+            survey = self._begin()
+        before, spec, record = survey.guest(uuid), survey.state.guests[uuid].spec, survey.state.guests[uuid].record
+        if not before.can_move or record.standby is None:
+            raise ProtectionLostError(
+                f"{spec.name} is {before.state}, and only a protected guest can move. {UNCHANGED} {before.detail}"
+            )
+        owner, target = survey.owner(uuid), target or survey.state.hosts[record.standby]
+        self._require_available(survey, target, owner, spec.name)
+        prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target, overwrite=False)
+        self._update(survey, uuid, replace(spec, move_to=target.id), prepared)
+        for survey in self._surveys(f"{spec.name} has not moved yet"):
+            now, stored = survey.guest(uuid), survey.state.guests[uuid]
+            if stored.record.owner == target.id and survey.is_running(uuid):
+                break
+            ended = stored.spec.move_to is None and stored.record.owner != target.id
+            if ended or self._is_stuck(survey, uuid):
+                latest = self._client.survey()  # the owner's report may be older than the spec
+                reason = latest.report(owner.id, uuid).problem or now.detail or "See `checkpointd history`."
+                raise ClusterError(f"{spec.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
+            self._output.progress(f"{spec.name}: {now.detail.message if now.detail else 'Preparing the switchover.'}")
+        self._output.line(f"{spec.name} now runs on {target.name}{self._pause_of(target, uuid)}.")
+        self._report_protection(uuid)
+
+    def _may_become_protected(self, survey: Survey, uuid: str) -> bool:
+        """Return whether to wait for a guest that has a standby and is not protected. On a busy host, one late
+        checkpoint causes that for a moment.
+        """
+        guest = survey.guest(uuid)
+        is_late = guest.standby is not None and guest.state in (GuestState.SYNCING, GuestState.UNPROTECTED)
+        return is_late and not guest.can_move and not self._has_lasted("late checkpoint", True)
+
+    def drain(self, name: str) -> None:
+        """Move the guests and replicas of a host to the others, and wait until it has none."""
+        survey = self._begin()
+        host = survey.host(name)
+        running = [
+            each.name for each in survey.summary.guests if each.host == name and each.state is not GuestState.STOPPED
+        ]
+        if running and not survey.alternatives_to(host.id):
+            raise ClusterError(
+                f"No other host is up and undrained, so {', '.join(running)} cannot move. {UNCHANGED} Start or undrain "
+                "another host, or shut the guests down."
+            )
+        self._set_drain(survey, host, Drain.OPERATOR)
+        self._await_empty(survey, host, shutdown=False)
+
+    def drain_for_shutdown(self) -> None:
+        """Drain this host until its next boot, unless an operator has drained it."""
+        survey = self._begin()
+        if host := survey.state.hosts.get(self._client.host):
+            self._set_drain(survey, host, host.drain or Drain.SHUTDOWN)
+            self._await_empty(survey, host, shutdown=True)
+
+    def _await_empty(self, survey: Survey, host: Host, *, shutdown: bool) -> None:
+        """Wait until a drained host has no guest or replica."""
+        pending = survey.guests_on(host.id)
+        owned = {uuid for uuid in pending if survey.state.guests[uuid].record.owner == host.id}
+        failures, seen = [], set(pending)
+        for survey in self._surveys(f"{host.name} is not empty yet"):
+            pending += [uuid for uuid in survey.guests_on(host.id) if uuid not in seen]  # chosen just before the drain
+            seen.update(pending)
+            for uuid in list(pending):
+                guest, record = survey.guest(uuid), survey.state.guests[uuid].record
+                left = host.name not in (guest.host, guest.standby) and host.id not in (record.owner, record.standby)
+                if guest.state is GuestState.STOPPED:
+                    if record.owner == host.id:
+                        self._output.line(f"{guest.name} is stopped, and stays on {host.name}.")
+                elif left and uuid not in owned:
+                    self._output.line(f"{guest.name}: {host.name} is no longer its standby.")
+                elif left and survey.is_running(uuid) and survey.report(host.id, uuid).domain is DomainState.ABSENT:
+                    pause = self._pause_of(survey.host(guest.host), uuid)
+                    self._output.line(f"{guest.name} -> {guest.host}{pause}.")
+                elif self._is_stuck(survey, uuid):
+                    failures.append(f"{guest.name}: {guest.detail}")
+                else:
+                    continue
+                pending.remove(uuid)
+            if not pending:
+                break
+            self._output.progress(f"Waiting for {', '.join(survey.guest(uuid).name for uuid in pending)}.")
+        ends_at_boot = shutdown and host.drain is not Drain.OPERATOR
+        end = f"{host.name} has booted" if ends_at_boot else f"`checkpointd undrain {host.name}`"
+        if failures:
+            consequence = "Its guests go down with it." if shutdown else f"The agents keep trying, until {end}."
+            heading = f"{host.name} is not empty. {consequence}"
+            raise ClusterError("\n  ".join([heading, *failures]))
+        self._output.line(f"{host.name} is empty.")
+        if len(survey.alternatives_to(host.id)) < 2 and any(map(survey.is_running, survey.state.guests)):
+            self._output.line(f"No other standby is available. The guests are unprotected until {end}.")
+
+    def undrain(self, name: str, *, wait: bool = False) -> None:
+        """Let a host be a standby again. `wait`: until every guest that should run is protected."""
+        survey = self._begin()
+        host = survey.host(name)
+        self._set_drain(survey, host, None)
+        self._output.line(f"{host.name} can be a standby again. No guest moves back by itself.")
+        if not wait:
+            return
+        for survey in self._surveys("Not all guests are protected yet"):
+            pending = [
+                each for each in survey.summary.guests if each.state not in (GuestState.PROTECTED, GuestState.STOPPED)
+            ]
+            if not pending:
+                break
+            stuck = [each for each in pending if self._is_stuck(survey, each.uuid)]
+            if stuck == pending:
+                reasons = (f"{each.name}: {each.detail}" for each in stuck)
+                raise ProtectionLostError("\n  ".join(["Not all guests are protected.", *reasons]))
+            self._output.progress(f"Waiting for {', '.join(each.name for each in pending)}.")
+        self._output.line("All guests are protected.")
+
+    def _pause_of(self, host: Host, uuid: str) -> str:
+        """Format how long the guest's last move to `host` has taken; empty if that is not known."""
+        events = self._client.history([host], uuid).events
+        last = next((change.duration_ns for _, change in reversed(events) if change.role == "secondary"), None)
+        return f" (resumed in {last / SECOND:.2f} s)" if last else ""
+
+    # ------------------------------------------------------------ changing etcd
+
+    def _begin(self) -> Survey:
+        """Return the current state. Raises ClusterError unless the agents can act on a change."""
+        survey = self._client.survey()
+        if not survey.summary.etcd.quorum:
+            raise ClusterError(f"{survey.summary.etcd.error} {UNCHANGED}")
+        if frozen := survey.state.frozen:
+            raise ClusterError(f"The cluster is frozen. {UNCHANGED} {frozen}")
+        return survey
+
+    def _select(self, survey: Survey, guest: str, *, unmanaged: bool = False) -> str:
+        uuid = survey.select(guest, unmanaged=unmanaged)
+        if frozen := survey.state.frozen_guests.get(uuid):
+            raise ClusterError(f"The record of {guest} is frozen. {UNCHANGED} {frozen}")
+        return uuid
+
+    def _require_available(self, survey: Survey, host: Host, owner: Host, guest: str) -> None:
+        if host.id == owner.id:
+            raise UsageError(f"{guest} runs on {host.name} itself. {UNCHANGED} Choose another host.")
+        if host.drain:
+            raise ClusterError(f"{host.name} is drained. {UNCHANGED} Run `checkpointd undrain {host.name}`.")
+        if host.id not in survey.reports:
+            raise ClusterError(f"{host.name} is unreachable. {UNCHANGED} Start it or its agent.")
+
+    def _update(self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None) -> None:
+        old = survey.state.guests[uuid].spec
+        self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new) == new, prepared)
+
+    def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
+        new = replace(host, drain=drain)
+        self._commit(survey, new == host or self._client.store.update_host(host, new) == new)
+
+    def _commit(self, survey: Survey, succeeded: bool, prepared: Host | None = None) -> None:
+        """Wake the agents after a write, or raise if it has lost. `prepared`: the host that _admit() has returned."""
+        if not succeeded:
+            effect = f"{prepared.name} keeps the volumes, if it has created any." if prepared else UNCHANGED
+            raise ClusterError(f"An agent or another command has just changed the same entry. {effect} Retry.")
+        self._client.wake(survey.hosts_up)
+
+    # ------------------------------------------------------------ waiting
+
+    def _surveys(self, incomplete: str) -> Iterator[Survey]:
+        """Yield the current state at every poll. Raises at the timeout, or if etcd is lost or frozen meanwhile."""
+        while True:
+            survey = self._client.survey()
+            obstacle = survey.state.frozen or survey.summary.etcd.error
+            if self._has_lasted("etcd", bool(obstacle)):
+                raise ClusterError(f"{incomplete}. The agents continue when they can. {obstacle}")
+            if not obstacle:
+                yield survey
+            if self._timeout is not None and time.monotonic() - self._started >= self._timeout / SECOND:
+                raise ProtectionLostError(
+                    f"Timed out after {format_duration(self._timeout)}. {incomplete}. The agents continue. See "
+                    "`checkpointd status`."
+                )
+            time.sleep(POLL * self._client.factor)
+
+    def _is_stuck(self, survey: Survey, uuid: str) -> bool:
+        """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""
+        guest = survey.guest(uuid)
+        active = guest.state in (GuestState.SYNCING, GuestState.SWITCHING)
+        return self._has_lasted(uuid, not active and guest.detail is not None and guest.detail.code not in _QUEUED)
+
+    def _has_lasted(self, key: str, condition: bool) -> bool:
+        """Return whether `condition` has been true at every call with this key for PATIENCE."""
+        now = time.monotonic()
+        if not condition:
+            self._true_since.pop(key, None)
+        return condition and now - self._true_since.setdefault(key, now) >= PATIENCE * self._client.factor

@@ -1,0 +1,639 @@
+"""Everything that the agent observes and does on its own host. The decisions are the reconciler's."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import threading
+import time
+from collections.abc import Hashable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import checkpointd
+from checkpointd.admin.switchover import hand_over
+from checkpointd.cluster.local import volumes
+from checkpointd.cluster.local.probes import Probes
+from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+)
+from checkpointd.cluster.schema import Desired
+from checkpointd.daemon import options, paths, registry
+from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.control import send_command
+from checkpointd.daemon.status import PrimaryStatus, SecondaryStatus
+from checkpointd.ha import permits, start_gate
+from checkpointd.ha.start_rules import StartAttempt
+from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.ownership import TRACKED, PeerAddress, Side
+from checkpointd.hypervisor.base import EndReason, LocalGuest, UnsafeOptions
+from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.util import codec, selector
+from checkpointd.util.atomic import put
+from checkpointd.util.clock import MONOTONIC, Clock
+from checkpointd.util.domain_info import HostIdentity, identity_of
+from checkpointd.util.errors import (
+    CheckpointdError,
+    DaemonError,
+    DomainBusyError,
+    HypervisorError,
+    NoSuchDomainError,
+    OwnershipError,
+    StateError,
+    VolumeError,
+    problem_of,
+)
+from checkpointd.util.problem import Problem
+from checkpointd.util.proc import boot_id, is_stopped
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+    from pathlib import Path
+
+    from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+    from checkpointd.daemon.registry import DaemonEntry
+    from checkpointd.daemon.status import ReplicaStatus
+    from checkpointd.ha.cluster_record import ClusterRecord
+    from checkpointd.hypervisor.base import DomainInfo
+
+log = logging.getLogger(__name__)
+
+STATUS_TIMEOUT: Final = 0.5  # s that a report waits for the daemons; each normally replies within milliseconds
+# The secondary's default in a cluster. It is longer than the primary's, so that a cut link leaves the guest where it
+# is.
+PEER_TIMEOUT: Final = "2500ms"
+START_TIMEOUT: Final = 10.0  # s to wait for a new engine's control socket; after that it is merely UNRESPONSIVE
+START_POLL: Final = 0.02  # s; a daemon's registration raises no event
+DETACH_GRACE: Final = 10.0  # s for an engine to undo its changes to the domain and exit, before it is killed
+RESTART_DELAY: Final = 1.0  # s between two starts of a secondary that keeps exiting
+CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirements is not repeated
+MEMORY_STEP: Final = 64 << 20  # bytes; see HostReport.free_memory
+
+_REPLICA_STATES: Final = {
+    "syncing": ReplicaState.SYNCING,
+    "standby": ReplicaState.STANDBY,
+    "engine-lost": ReplicaState.STANDBY,
+    "peer-lost": ReplicaState.PEER_LOST,
+    "claiming": ReplicaState.CLAIMING,
+    "claimed": ReplicaState.CLAIMED,
+    "promoting": ReplicaState.PROMOTING,
+    "failed": ReplicaState.FAILED,
+}
+_NO_DOMAIN: Final = LocalGuest()
+_UNKNOWN: Final = LocalGuest(DomainState.UNKNOWN)
+_DescriptionKey: TypeAlias = tuple[str, Hashable]  # a guest's UUID, and a value that changes with its description
+
+
+@dataclass(slots=True, kw_only=True)
+class _Daemons:
+    """The replies of this host's daemons."""
+
+    primaries: dict[str, PrimaryStatus | None]  # by UUID; None: it exists, and does not respond
+    is_secondary_unresponsive: bool
+    secondary_ready: bool = False
+    replicas: dict[str, ReplicaStatus] = field(default_factory=dict)  # by UUID
+
+    def engine(self, uuid: str) -> EngineReport | None:
+        if (status := self.primaries.get(uuid)) is None:
+            return EngineReport(state=EngineState.UNRESPONSIVE) if uuid in self.primaries else None
+        if status.state == "handed-over":
+            state = EngineState.HANDED_OVER
+        elif status.peer_lost:
+            state = EngineState.PEER_LOST
+        else:
+            state = EngineState.PROTECTED if status.state == "protected" else EngineState.SYNCING
+        return EngineReport(state=state, term=status.term)
+
+    def replica(self, uuid: str) -> ReplicaReport | None:
+        status = self.replicas.get(uuid)
+        if status and status.reason and status.reason.code == "replica-quarantined":
+            return ReplicaReport(state=ReplicaState.UNRESPONSIVE)
+        if status is None or status.state not in _REPLICA_STATES:
+            return None
+        return ReplicaReport(state=_REPLICA_STATES[status.state], term=status.term, handover=status.handover)
+
+    def disk_bytes(self, uuid: str) -> int | None:
+        status = self.primaries.get(uuid)
+        return status.disks.bytes if status and status.disks else None
+
+
+class LocalHost:
+    """The hypervisor, daemons, ownership records and volumes of a host. Thread-safe, with one action per guest."""
+
+    def __init__(
+        self,
+        *,
+        run_dir: Path,
+        state_dir: Path,
+        host: Host,
+        config: Path | None = None,
+        timeout_factor: float = 1.0,
+        clock: Clock = MONOTONIC,
+    ) -> None:
+        """`host`: this one. `config`: the daemons' configuration file; None: the default. `timeout_factor` multiplies
+        the times that a daemon may take. Raises UsageError if the secondary's configuration is invalid, and
+        HypervisorError.
+        """
+        self._run_dir, self._state_dir, self._host = run_dir, state_dir, host
+        # The options of both daemons. The agent serves their metrics.
+        self._common = {
+            "run-dir": str(run_dir),
+            "state-dir": str(state_dir),
+            "namespace": host.name,
+            "no-metrics": "yes",
+            **({"config": str(config)} if config else {}),
+        }
+        self._config, self._factor, self._clock = config, timeout_factor, clock
+        secondary = self._secondary_configuration()
+        allow = UnsafeOptions(False, False, secondary.unsafe_untested_xen, secondary.allow_guest_settings or ())
+        self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, allow)
+        self.records = self.hypervisor.records(state_dir)
+        wake = partial(wake_agent, run_dir)
+        self._services = choose_services(run_dir, state_dir, wake)
+        self._observing = threading.Lock()  # protects the next four
+        self._statuses: Probes[DaemonEntry, PrimaryStatus | SecondaryStatus] = Probes(
+            STATUS_TIMEOUT * timeout_factor, wake
+        )
+        self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
+        self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
+        self._hypervisor_error = ""  # the last one that was logged
+        self._starting = threading.Lock()  # protects the next one
+        self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
+        self._preparing = threading.Lock()  # protects the next one, and the volumes
+        self._prepared: dict[str, tuple[float, DomainInfo, Hashable]] = {}  # by UUID: the last passed check
+
+    def _now(self) -> float:
+        """Return the clock's time in s."""
+        return self._clock() / 1e9
+
+    # ------------------------------------------------------------ observing
+
+    def observe(self, state: ClusterState) -> HostReport:
+        """Return the report of this host, within about STATUS_TIMEOUT. Raises DaemonError if the run directory is
+        unreadable.
+
+        The order of the queries is that in which a change takes effect. A promotion creates the domain before the
+        replica ends, and clears `never_ran` before the guest runs; an engine records the end of its domain before it
+        exits. So the daemons are queried first, then the domains, then the records.
+        """
+        with self._observing:
+            uuids = sorted({*state.guests, *self.records.uuids()})
+            daemons = self._query_daemons(uuids)
+            domains, free_memory = self._query_hypervisor()
+            guests: dict[str, GuestReport] = {}
+            wanted: dict[_DescriptionKey, DomainInfo] = {}
+            for uuid in uuids:
+                domain = _UNKNOWN if domains is None else domains.get(uuid, _NO_DOMAIN)
+                report = self._guest_report(uuid, domain, daemons.engine(uuid), daemons.replica(uuid))
+                known = state.guests.get(uuid)
+                # An owner that has lost its record has no trace of the guest, and must still report that problem.
+                owns = known and known.record.owner == self._host.id and known.spec.desired is not Desired.UNMANAGED
+                if not (report.stored or owns or (known and report != GuestReport())):
+                    continue
+                if daemons.is_secondary_unresponsive:
+                    report = replace(report, replica=ReplicaReport(state=ReplicaState.UNRESPONSIVE))
+                if report.stored and report.stored.is_owner and domain.info and domain.state is DomainState.RUNNING:
+                    wanted[uuid, (identity_of(domain.info), report.stored.record.term, daemons.disk_bytes(uuid))] = (
+                        domain.info
+                    )
+                guests[uuid] = report
+            for (uuid, _), info in self._describe(wanted).items():
+                # The guest controls `nr_pfns`. With an invalid value, the other hosts would reject the entire report.
+                if info.nr_pfns and not info.p2m_problem:
+                    guests[uuid] = replace(guests[uuid], info=info)
+        return HostReport(
+            version=checkpointd.__version__,
+            secondary_ready=daemons.secondary_ready,
+            free_memory=free_memory // MEMORY_STEP * MEMORY_STEP,
+            guests=guests,
+        )
+
+    def _query_daemons(self, uuids: Iterable[str]) -> _Daemons:
+        # The services come before the registrations, which a starting daemon does not have yet.
+        found = _Daemons(
+            primaries=dict.fromkeys(uuid for uuid in uuids if self._services.exists(Service(uuid))),
+            is_secondary_unresponsive=self._services.exists(SECONDARY),
+        )
+        queries = {entry: partial(_status_of, entry) for entry in registry.running(self._run_dir)}
+        for entry, status in self._statuses.run(queries).items():
+            if isinstance(status, SecondaryStatus):
+                found.is_secondary_unresponsive = False
+                found.secondary_ready = self._is_own(entry) and not status.stopping
+                found.replicas = {each.uuid: each for each in status.domains}
+            elif entry.role == "secondary":
+                found.is_secondary_unresponsive = True
+            elif entry.role == "primary":
+                found.primaries[entry.id] = status
+        return found
+
+    def _query_hypervisor(self) -> tuple[dict[str, LocalGuest] | None, int]:
+        """Return the local guests and the free memory; None and 0 if the hypervisor does not respond."""
+        try:
+            found = self.hypervisor.guests(), self.hypervisor.free_memory()
+        except HypervisorError as error:
+            if str(error) != self._hypervisor_error:
+                log.error("The state of this host's guests is unknown, so none is started or stopped. %s", error)
+            self._hypervisor_error = str(error)
+            return None, 0
+        self._hypervisor_error = ""
+        return found
+
+    def _guest_report(
+        self, uuid: str, domain: LocalGuest, engine: EngineReport | None, replica: ReplicaReport | None
+    ) -> GuestReport:
+        report = GuestReport(
+            domain=domain.state,
+            held=self._is_held(uuid, domain),
+            end=domain.end,
+            output_blocked=domain.output_blocked,
+            engine=engine,
+            replica=replica,
+        )
+        try:
+            record = self.records.load(uuid)
+        except StateError as error:
+            return replace(report, restored=True, problem=problem_of(error))
+        return replace(
+            report,
+            stored=record.cluster,
+            restored=record.owner is None,
+            permitted=record.cluster is not None and permits.is_permitted(self.records, self._run_dir, record),
+            never_ran=record.never_ran,
+            has_volumes=any(volume.content in TRACKED for volume in record.volumes),
+        )
+
+    def _describe(self, wanted: Mapping[_DescriptionKey, DomainInfo]) -> dict[_DescriptionKey, DomainInfo]:
+        """Return the full descriptions of these domains, as far as they are known yet. On Xen each takes a process, so
+        it is read in the background, and again only when its key changes.
+        """
+
+        def find(info: DomainInfo) -> DomainInfo | None:
+            with suppress(HypervisorError):  # the domain has just ended; otherwise the next report retries
+                return self._description(info)
+            return None
+
+        known = {key: info for key, info in self._descriptions.items() if key in wanted}
+        found = self._lookups.run({key: partial(find, info) for key, info in wanted.items() if key not in known})
+        self._descriptions = known | {key: info for key, info in found.items() if info is not None}
+        return self._descriptions
+
+    def _description(self, domain: DomainInfo) -> DomainInfo:
+        """Return the description of a domain for its spec. Raises HypervisorError."""
+        info = self.hypervisor.find(domid=domain.domid, uuid=domain.uuid)
+        if self.hypervisor.name != "xen":
+            return info
+        from checkpointd.cluster.local import compatibility  # only on a Xen host
+
+        return compatibility.with_requirements(info)
+
+    # ------------------------------------------------------------ the secondary
+
+    def ensure_secondary(self) -> Problem | None:
+        """Start the secondary unless it exists, without waiting for it. Returns why it is not running, if it has
+        failed. Starts no process while the secondary runs.
+        """
+        with self._starting:
+            try:
+                return self._ensure_secondary()
+            except CheckpointdError as error:
+                return problem_of(error)
+
+    def _ensure_secondary(self) -> Problem | None:
+        if entry := self._daemon(SECONDARY):
+            self._secondary_started = None
+            if self._is_own(entry):
+                return None
+            return Problem(
+                "foreign-secondary",
+                f"A secondary (pid {entry.pid}) listens on port {entry.id}, and the cluster needs port "
+                f"{self._host.control_port}. This host cannot be a standby.",
+                "Stop that secondary. The agent then starts its own.",
+            )
+        if self._services.exists(SECONDARY):
+            return None
+        last, now = self._secondary_started, self._now()
+        problem = None
+        if last is not None:
+            message = "The secondary has exited at its start, so this host cannot be a standby. It is restarted."
+            problem = Problem("secondary-failed", message, self._services.last_error(SECONDARY))
+        if last is None or now - last >= RESTART_DELAY:
+            self._secondary_started = now
+            self._services.start(SECONDARY, self._secondary_options())
+        return problem
+
+    def _is_own(self, secondary: DaemonEntry) -> bool:
+        return secondary.id == str(self._host.control_port)
+
+    def _secondary_options(self) -> dict[str, str]:
+        host = self._host
+        configured = "secondary" in paths.configured("peer-timeout", self._config) or any(
+            os.environ.get(name) for name in variables({"peer-timeout": ""})
+        )
+        return {
+            **self._common,
+            "listen": host.address,
+            "control-port": str(host.control_port),
+            "bulk-port": str(host.bulk_port),
+            **({} if configured else {"peer-timeout": PEER_TIMEOUT}),
+        }
+
+    def _secondary_configuration(self) -> SecondaryOptions:
+        """Return the options with which the secondary starts. Raises UsageError."""
+        return options.load(SecondaryOptions, argparse.Namespace(), os.environ | variables(self._secondary_options()))
+
+    def _daemon(self, service: Service) -> DaemonEntry | None:
+        """Return the registration of a daemon, also of one that the agent has not started."""
+        role = "secondary" if service.uuid is None else "primary"
+        entries = registry.running(self._run_dir)
+        return next((entry for entry in entries if entry.role == role and service.uuid in (None, entry.id)), None)
+
+    def _command(self, command: str, uuid: str, **arguments: Any) -> None:
+        """Send the secondary a command for one guest. Raises CheckpointdError."""
+        entry = self._daemon(SECONDARY)
+        if entry is None:
+            raise DaemonError("The secondary is not running. The agent starts it, and retries. See its log.")
+        send_command(entry, command, guest=uuid, **arguments)
+
+    # ------------------------------------------------------------ actions
+
+    def execute(self, action: a.Action) -> Problem | None:
+        """Execute any action but Swap, UpdateSpec, Freeze and PrepareStandby. Returns why it has failed. May block for
+        minutes.
+        """
+        try:
+            self._execute(action)
+        except CheckpointdError as error:
+            return problem_of(error)
+        except OSError as error:
+            return Problem("local-io-error", f"{error}.", "Check the free space of the run and state directories.")
+        finally:
+            self._statuses.invalidate()
+        return None
+
+    def _execute(self, action: a.Action) -> None:
+        uuid = action.uuid
+        match action:
+            case a.StoreIntent(term=term):
+                self.records.update(uuid, lambda record: record.with_intent(term))
+            case a.Adopt(record=record, peer=peer):
+                self._begin_term(uuid, record)
+                address = PeerAddress(peer.address, peer.control_port, peer.key, peer.bulk_port) if peer else None
+                permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address)
+            case a.Unmanage():
+                if self.records.load(uuid).cluster:
+                    self._services.kill(Service(uuid))  # there is no engine, but its options may be left
+                permits.unmanage(self.records, self._run_dir, uuid)
+            case a.StartEngine(spec=spec):
+                self._start_engine(uuid, spec)
+            case a.StopEngine():
+                self._stop_engine(uuid)
+            case a.UnblockOutput():
+                self._require_alone(uuid)
+                self.hypervisor.unblock_output(self._domain(uuid))
+            case a.StartSwitchover():
+                self._start_switchover(uuid)
+            case a.BootGuest(spec=spec):
+                self._boot(spec.info)
+            case a.CompleteShutdown():
+                self._complete_shutdown(uuid)
+            case a.ResumeGuest():
+                self._require_alone(uuid)
+                self.hypervisor.resume(self._domain(uuid))
+                self._hold_file(uuid).unlink(missing_ok=True)
+            case a.Claim(term=term):
+                self._command("claim", uuid, term=term)
+            case a.Promote(record=record):
+                self._begin_term(uuid, record)
+                self._command("promote", uuid, record=codec.encode(record))
+            case a.CancelPromotion():
+                self._command("cancel_promotion", uuid)
+            case a.DropReplica(term=term):
+                self._command("drop_replica", uuid, term=term)
+            case a.PauseGuest():
+                info = self._domain(uuid)
+                self._hold(info)
+                self.hypervisor.pause(info)
+            case a.DestroyGuest():
+                self.hypervisor.remove(uuid)
+                self._hold_file(uuid).unlink(missing_ok=True)
+            case a.Swap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():
+                raise TypeError(f"{type(action).__name__} is not a local action")
+
+    def _begin_term(self, uuid: str, record: ClusterRecord) -> None:
+        """Delete the end of the guest's last domain if a new record makes it obsolete. It would stop the guest
+        again.
+        """
+        stored = self.records.load(uuid).cluster
+        is_new = stored is None or stored.record.term < record.term
+        if is_new and (record.owner != self._host.id or record.cause is not Cause.STANDBY):
+            self.hypervisor.clear_end(uuid)
+
+    def _require_alone(self, uuid: str) -> None:
+        """Raise OwnershipError unless this host has adopted a term in which no other host can start the guest."""
+        record = self.records.load(uuid)
+        if record.cluster is None or not record.cluster.is_owner or record.cluster.record.standby is not None:
+            raise OwnershipError(
+                f"Another host may start {record.display_name}, so it stays blocked here. See `checkpointd status`."
+            )
+
+    def _domain(self, uuid: str) -> DomainInfo:
+        info = self.hypervisor.guests().get(uuid, _NO_DOMAIN).info
+        if info is None:
+            raise NoSuchDomainError(f"The guest {uuid} has no domain on this host. See `checkpointd status`.")
+        return info
+
+    # ------------------------------------------------------------ engines
+
+    def _start_engine(self, uuid: str, spec: GuestSpec) -> None:
+        """Start the primary, and wait for its control socket, so that a failure is reported with its message."""
+        service = Service(uuid)
+        if self._services.exists(service) or self._daemon(service):
+            return
+        if self.hypervisor.guests().get(uuid, _NO_DOMAIN).state is DomainState.RUNNING:
+            self._release_hold(uuid)  # left by a switchover that was interrupted
+        self._services.start(service, {**spec.options, **self._common, "on-peer-loss": "block"})
+        deadline, seen = time.monotonic() + START_TIMEOUT * self._factor, not self._services.queues_starts
+        while not self._daemon(service):
+            exists, late = self._services.exists(service), time.monotonic() >= deadline
+            if not exists and (seen or late):
+                raise DaemonError(f"The primary of {spec.name} has exited. {self._services.last_error(service)}")
+            if late:
+                return
+            seen |= exists
+            time.sleep(START_POLL)
+
+    def _stop_engine(self, uuid: str) -> None:
+        service = Service(uuid)
+        if entry := self._daemon(service):
+            grace = 0.0
+            if not is_stopped(entry.pid):
+                with suppress(CheckpointdError):  # it hangs, or is exiting
+                    send_command(entry, "detach")
+                    grace = DETACH_GRACE * self._factor
+            kill_process(HostIdentity(boot_id(), entry.pid, entry.start_time), grace)
+        self._services.kill(service)
+
+    def _start_switchover(self, uuid: str) -> None:
+        entry = self._daemon(Service(uuid))
+        if entry is None:
+            raise DaemonError("The guest's primary is not running. Retry when `checkpointd status` shows `protected`.")
+        self._hold(self._domain(uuid))  # the engine pauses the domain
+        try:
+            hand_over(entry)
+        except OwnershipError:  # the guest runs on
+            self._release_hold(uuid)
+            raise
+
+    # ------------------------------------------------------------ domains
+
+    def _hold_file(self, uuid: str) -> Path:
+        """Return the file that names the domain which the agent has paused, as opposed to an operator."""
+        return self._run_dir / "held" / uuid
+
+    def _hold(self, info: DomainInfo) -> None:
+        file = self._hold_file(info.uuid)
+        put(paths.private(file.parent), file.name, identity_of(info).encode())
+
+    def _release_hold(self, uuid: str) -> None:
+        """Remove the hold of a switchover, unless its handover is stored: then every engine pauses the domain."""
+        if not self.records.load(uuid).handed_over:
+            self._hold_file(uuid).unlink(missing_ok=True)
+
+    def _is_held(self, uuid: str, domain: LocalGuest) -> bool:
+        if domain.state is not DomainState.PAUSED or domain.info is None:
+            return False
+        with suppress(OSError):
+            if self._hold_file(uuid).read_bytes() == identity_of(domain.info).encode():
+                return True
+        return domain.abandoned
+
+    def _boot(self, info: DomainInfo) -> None:
+        if self.hypervisor.guests().get(info.uuid, _NO_DOMAIN).state is not DomainState.ABSENT:
+            return
+        for disk, path in self.hypervisor.volume_paths(info).items():
+            if not path.exists():  # the embedded backend would create an empty one
+                raise VolumeError(
+                    f"The volume {path} ({disk}) does not exist, so {info.name} is not booted. Restore or activate it."
+                )
+        try:
+            self.hypervisor.boot(info, self._state_dir)
+        except HypervisorError:
+            self.hypervisor.clear_end(info.uuid)
+            raise
+
+    def _complete_shutdown(self, uuid: str) -> None:
+        if (ended := self.hypervisor.ended(uuid)) is None:
+            return
+        info, reason = ended
+        # Otherwise the domain would be destroyed, and the gate would refuse the next one.
+        if reason is EndReason.REBOOT and (
+            refusal := start_gate.check(self.records, self.records.load(uuid), StartAttempt(""), self._run_dir)
+        ):
+            raise OwnershipError(f"The reboot is blocked: {refusal}")
+        self.hypervisor.handle_shutdown(info, reason)
+        if self.hypervisor.guests().get(uuid, _NO_DOMAIN).state is DomainState.ENDED:
+            raise HypervisorError(
+                f"Domain {info.domid} ({info.name}) has ended ({reason}), and its configuration preserves it. Inspect "
+                f"it, then run `xl destroy {info.domid}`."
+            )
+
+    # ------------------------------------------------------------ requests of other hosts and of commands
+
+    def prepare_standby(self, spec: GuestSpec, owner: Host, overwrite: bool = False) -> Problem | None:
+        """Check that this host can be the standby of a guest that runs on `owner`, and provide its volumes. Returns the
+        refusal, after which nothing has changed. `overwrite`: see volumes.provided().
+        """
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
+
+        info = spec.info
+        try:
+            if problem := self._check_vacant(info, owner):
+                return problem
+            secondary, record = self._secondary_configuration(), self.records.load(info.uuid)
+            has_replica = record.secondary is Side.LOCAL  # then the memory is in use already
+            if problem := None if has_replica else admission.check_memory(info, self.hypervisor, secondary):
+                return problem
+            with self._preparing:
+                checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
+                if (guest, volumes_then) != (info, self._volumes(info)) or self._now() - checked > CHECK_VALIDITY:
+                    checked = self._now()
+                    if problem := admission.prepare(info, self.hypervisor, secondary, overwrite=overwrite):
+                        return problem
+                self._prepared[info.uuid] = checked, info, self._volumes(info)
+        except CheckpointdError as error:
+            return problem_of(error)
+        return None
+
+    def _volumes(self, info: DomainInfo) -> Hashable:
+        """Return a value that changes with the guest's volumes, and with their entries in its record."""
+        record = self.records.load(info.uuid)
+        return record.volumes, record.conflict, tuple(start_gate.probe_paths(self.hypervisor.volume_paths(info)))
+
+    def _check_vacant(self, info: DomainInfo, owner: Host) -> Problem | None:
+        if owner.id == self._host.id:
+            return Problem("standby-is-owner", f"{info.name} runs on {owner.name}.", "Choose another host.")
+        if self.hypervisor.guests().get(info.uuid, _NO_DOMAIN).info is not None:
+            return Problem(
+                "guest-on-peer",
+                f"{self._host.name} has a domain with the UUID of {info.name}.",
+                "The agent destroys a stale domain by itself. If it is a clone, give it a new UUID.",
+            )
+        return None
+
+    def describe_guest(self, name: str) -> DomainInfo:
+        """Return the description of a local guest, by its name, domain ID or UUID. Raises NoSuchDomainError, and
+        UnsupportedGuestError or DomainBusyError if the guest is not in the cluster yet and cannot join it.
+        """
+        from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
+
+        domains = [guest.info for guest in self.hypervisor.guests().values() if guest.info]
+        found = selector.select(name, domains)
+        if found is None:
+            names = ", ".join(info.name for info in domains) or "none"
+            raise NoSuchDomainError(f"{name} is not running on {self._host.name}. Its guests: {names}.")
+        if self.records.load(found.uuid).cluster is None:
+            if entry := self._daemon(Service(found.uuid)):
+                raise DomainBusyError(
+                    f"A primary (pid {entry.pid}) protects {found.name} outside the cluster, so nothing was changed. "
+                    f"Stop it: `systemctl disable --now {Service(found.uuid).unit}`."
+                )
+            admission.require_protectable(found, os.environ | variables(self._common))
+        return self._description(found)
+
+    def purge_volumes(self, uuid: str) -> list[str]:
+        """Remove the volumes with a guest's replica, and return their paths. Raises OwnershipError while this host is
+        the guest's owner or has a replica of its memory, and VolumeError.
+        """
+        record = self.records.load(uuid)
+        if record.cluster and record.cluster.is_standby:
+            raise OwnershipError(
+                f"{self._host.name} is still the standby of {record.display_name}, so its volumes were kept. Retry "
+                "when `checkpointd status` no longer shows that."
+            )
+        if record.replicas and self._daemon(SECONDARY):
+            self._command("release", uuid, reason="The operator has purged the replica.", replica=False)
+        with self._preparing:
+            return volumes.purge(self.records, uuid)
+
+
+def _status_of(entry: DaemonEntry) -> PrimaryStatus | SecondaryStatus | None:
+    """Query a daemon. None: it does not respond."""
+    with suppress(CheckpointdError, codec.CodecError):
+        if not is_stopped(entry.pid):
+            reply = send_command(entry, "status")
+            if entry.role == "primary":
+                return codec.decode(PrimaryStatus, reply, lenient=True)
+            return codec.decode(SecondaryStatus, reply, lenient=True)
+    return None

@@ -1,0 +1,421 @@
+"""Mirrors a guest's disks to its NBD server, on behalf of an engine. Implements Disks (hypervisor/base.py).
+
+Each disk is a device-mapper device (dm.py). While the guest is protected, the kernel writes both to the volume and to
+the NBD server (nbd_server.py), which records the writes. mirror_machine.py decides which table a disk has.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import mmap
+import os
+import select
+import threading
+import time
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.devices.block import dm, dm_mirror_log
+from checkpointd.devices.block.io_stall import DeviceProgress
+from checkpointd.devices.block.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
+from checkpointd.devices.block.nbd_device import MARGIN
+from checkpointd.devices.block.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
+from checkpointd.devices.block.tracking import dm_era
+from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
+from checkpointd.util.wake import Wake
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from checkpointd.devices.block.dm import Device
+    from checkpointd.devices.block.io_stall import Stall
+    from checkpointd.devices.block.tracking.tracker import Tracker
+    from checkpointd.native.write_log import WriteLog
+    from checkpointd.util.domain_info import DomainInfo
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL: Final = 0.2  # s; the kernel signals mirror errors, but a deleted write log is found only by polling
+COPY_POLL_INTERVAL: Final = 0.01  # s; the kernel copies a few MiB in this time, and then waits for the next regions
+RING_SHARE: Final = 4  # a copy step fills a quarter of the ring, and starts only while no more than that is in use
+# s; unless it hangs, a supervisor starts the NBD server or records an error in less, even if it must wait for the lock.
+SERVER_TIMEOUT: Final = LOCK_TIMEOUT + 10.0
+RESTART_TIMEOUT: Final = 120.0  # s; a new supervisor starts in half a minute even on an overloaded host
+
+WRITE_LOG_DELETED: Final = Problem(
+    "write-log-deleted",
+    "The write log of the guest's disks was deleted. Disk writes are no longer replicated.",
+    "Restart `checkpointd primary` for the guest.",
+)
+
+
+class MirroredDisks:
+    """All replicated disks of one guest. One thread at a time may call the methods."""
+
+    stable_writes = False  # each leg of the mirror reads the guest's pages separately
+
+    def __init__(
+        self,
+        info: DomainInfo,
+        run_dir: Path,
+        on_problem: Callable[[Problem], object],
+        restart_supervisor: Callable[[], object],
+    ) -> None:
+        """Open or create the write log, and wait until the guest's supervisor has started the NBD server. The disks'
+        tables do not change until watch(). Raises HypervisorError.
+
+        `on_problem` is called on another thread when a disk can no longer be protected. `restart_supervisor` is called
+        on any thread, and only if the supervisor is stopped or hung: until its successor is ready, no process would
+        recover the guest or notify the secondary if this one died.
+        """
+        self._server = NbdServer(run_dir, info.uuid)
+        self._on_problem = on_problem
+        self._restart_supervisor = restart_supervisor
+        with contextlib.ExitStack() as stack:
+            try:
+                self._client = stack.enter_context(WriteLogClient(self._server, info.disks))
+                devices = self._nbd_devices()
+                self._disks = [
+                    _Disk(self.write_log, number, info.uuid, disk, size, devices[disk])
+                    for number, (disk, size) in enumerate(info.disks.items())
+                ]
+                self.trackers: dict[int, Tracker] = {}
+                for number, (disk, size) in enumerate(info.disks.items()):
+                    if tracker := dm_era.tracker(dm.device_name(info.uuid, disk), size, partial(self._drain, number)):
+                        self.trackers[number] = tracker
+                self._events = stack.enter_context(contextlib.closing(dm.DeviceEvents()))
+                _remove_detached(info)
+            except OSError as error:
+                raise HypervisorError(
+                    f"Cannot set up replication of the guest's disks: {error}. Check `dmsetup status` and the kernel "
+                    "log, then restart `checkpointd primary` for the guest."
+                ) from error
+            self._resources = stack.pop_all()
+        self._lock = threading.Lock()  # protects the disks, whose tables both watch() and the thread change
+        self._orphaned = False  # see WriteLogClient.is_orphaned()
+        self._stopping = False
+        self._wake = Wake()  # wakes the thread for a new copy, or for `_stopping`
+        self._thread = threading.Thread(target=self._run, name=f"disks-{info.domid}", daemon=True)
+        self._thread.start()
+
+    @property
+    def write_log(self) -> WriteLog:
+        return self._client.write_log
+
+    def watch(self) -> None:
+        """Mirror every write to the NBD server. Earlier writes have completed when this returns, because the kernel
+        waits for them before it swaps a table.
+        """
+        devices = self._nbd_devices()  # without the lock: the thread may have to detach a failed mirror meanwhile
+        with self._lock:
+            for disk in self._disks:
+                if disk.machine.state is MirrorState.FAILED:
+                    raise HypervisorError(str(disk.failure))
+                disk.nbd = devices[disk.name]  # a new server may have other devices
+                try:
+                    disk.watch()
+                except OSError as error:
+                    raise HypervisorError(
+                        f"Cannot mirror the guest's disk {disk.name}: {error}. Its writes are not replicated. If this "
+                        "persists, check `dmsetup status` and the kernel log."
+                    ) from error
+            self._publish_progress()
+        self._wake.set()
+
+    def copy(self, disk: int, regions: Sequence[int]) -> None:
+        """Have the kernel copy these regions to the NBD server."""
+        with self._lock:
+            self._disks[disk].copy(regions)
+            self._publish_progress()
+        self._wake.set()
+
+    def read(self, disk: int, region: int) -> bytes:
+        return self._disks[disk].read(region)
+
+    def stall(self) -> Stall | None:
+        return max(filter(None, [disk.stall() for disk in self._disks]), key=lambda stall: stall.seconds, default=None)
+
+    def fileno(self) -> int:
+        return self._client.half_full
+
+    def close(self) -> None:
+        """Leave the mirrors in place. The NBD server continues to track the written regions for the next engine."""
+        self._stop_thread()
+        self._resources.close()
+
+    def end(self) -> None:
+        """End replication: detach the mirrors, stop the NBD server, and delete the write log. Also removes each disk
+        that no guest has open. Raises HypervisorError, and then has the effect of close().
+        """
+        self._stop_thread()
+        try:
+            for disk in self._disks:
+                disk.detach()
+            self._server.remove()
+        except OSError as error:
+            raise HypervisorError(
+                f"Cannot end replication of the guest's disks: {error}. The NBD server keeps running."
+            ) from error
+        finally:
+            self._resources.close()
+
+    def _nbd_devices(self) -> Mapping[str, Device]:
+        """Wait for a running NBD server, and return each disk's device. Raises HypervisorError."""
+        record = self._client.wait_for_server(SERVER_TIMEOUT)
+        if record is None and not self._client.is_orphaned():
+            self._restart_supervisor()
+            record = self._client.wait_for_server(RESTART_TIMEOUT)
+        if record is not None:
+            return record.devices
+        if self._client.is_orphaned():
+            raise HypervisorError(str(WRITE_LOG_DELETED))
+        raise HypervisorError(
+            "Cannot replicate the guest's disks: the supervisor has not started the NBD server. Check the host's load "
+            "and the kernel log."
+        )
+
+    def _drain(self, number: int) -> None:
+        """Wait for the writes that are in flight to a disk. Any thread may call this. Raises OSError."""
+        disk = self._disks[number]
+        disk.read(0)  # if the storage hangs, wait here and not with the lock
+        with self._lock:
+            if self._stopping or disk.machine.state is not MirrorState.MIRRORED:
+                raise OSError(errno.EAGAIN, f"disk {disk.name} is not in sync")
+            disk.drain()
+
+    def _stop_thread(self) -> None:
+        with self._lock:  # so that _drain() changes no table after this
+            self._stopping = True
+        self._wake.set()
+        self._thread.join()
+        self._wake.close()
+
+    def _run(self) -> None:
+        """Poll the disks until close(). Runs on a thread."""
+        poll = select.poll()
+        poll.register(self._wake.fd, select.POLLIN)
+        poll.register(self._events, select.POLLIN)
+        while not self._stopping:
+            with self._lock:
+                self._poll()
+            poll.poll(1000 * (COPY_POLL_INTERVAL if self.write_log.copy_left else POLL_INTERVAL))
+            self._wake.clear()
+            self._events.clear()
+
+    def _poll(self) -> None:
+        if not self._orphaned and self._client.is_orphaned():
+            self._orphaned = True
+            self.write_log.mark_lost()
+            self._on_problem(WRITE_LOG_DELETED)
+        detached = False
+        for number, disk in enumerate(self._disks):
+            was = disk.machine.state
+            # Disks are copied one after the other, because a resume point describes progress in that order.
+            disk.poll(hold_copy=any(earlier.is_copying for earlier in self._disks[:number]))
+            if disk.machine.state is MirrorState.FAILED is not was:
+                self._on_problem(disk.failure)
+            detached |= disk.machine.state is MirrorState.LINEAR is not was
+        if detached and not self._orphaned:  # the server has failed. _nbd_devices() detects a supervisor that hangs
+            with contextlib.suppress(OSError):
+                self._server.kill()
+                if self._server.is_supervisor_stopped():
+                    self._restart_supervisor()
+        self._publish_progress()
+
+    def _publish_progress(self) -> None:
+        """Store the remaining bytes of the copy in the write log."""
+        self.write_log.copy_left = sum(disk.left for disk in self._disks)
+
+
+class _RegionBuffer(threading.local):
+    """Page-aligned memory for O_DIRECT, for each thread. Under Xen, a new mapping costs more than hashing it."""
+
+    def __init__(self) -> None:
+        self.memory = mmap.mmap(-1, REGION_BYTES)
+
+
+class _Disk:
+    """One disk. Performs the steps of its MirrorMachine."""
+
+    def __init__(self, write_log: WriteLog, number: int, uuid: str, name: str, size: int, nbd: Device) -> None:
+        """`number`: the disk's index in the write log. `size`: bytes, as announced to the secondary. `nbd`: its NBD
+        device. Raises OSError and HypervisorError.
+        """
+        self.name = name
+        self.nbd = nbd
+        self.left = 0  # bytes that are still to be copied
+        self._pending: list[int] = []  # regions to copy that were not passed to the kernel yet
+        self._submitted: list[int] = []  # regions of the last copy step
+        self._device = dm.device_name(uuid, name)
+        self._write_log = write_log
+        self._number = number
+        self._last_error = ""  # "": the last poll succeeded
+        self._buffer = _RegionBuffer()
+        table = dm.read(self._device)
+        if table is None:
+            raise HypervisorError(
+                f"Cannot replicate disk {name}: the device {self._device} does not exist. Add "
+                "`script=block-checkpointd` to the disk's configuration, and restart the guest."
+            )
+        self._size = size
+        self._volume = dm.volume_of(table)  # the era device, if the disk has one
+        self._storage = dm_era.volume_below(self._device, table)  # the operator's volume
+        self._stat = Path("/sys/dev/block/{}:{}/stat".format(*dm.number(self._device)))
+        self._progress = DeviceProgress(f"the volume of disk {name}")
+        self.machine = MirrorMachine(_state_of(table))
+
+    @property
+    def failure(self) -> Problem:
+        """The problem of a disk in the state FAILED."""
+        major, minor = self._storage
+        return Problem(
+            "volume-io-error",
+            f"The volume of disk {self.name} (/dev/block/{major}:{minor}) returned an I/O error. The guest receives "
+            "the error too, and the disk is no longer replicated.",
+            "Check the kernel log. Restart `checkpointd primary` for the guest once the volume works.",
+        )
+
+    def stall(self) -> Stall | None:
+        """See Disks.stall()."""
+        try:
+            return self._progress.observe(self._stat.read_text(encoding="ascii"), time.monotonic())
+        except OSError:  # the guest has ended, and its device is gone
+            return None
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether regions are left that this disk is able to copy."""
+        return self.left > 0 and self.machine.state in (MirrorState.MIRRORED, MirrorState.COPYING)
+
+    def poll(self, *, hold_copy: bool) -> None:
+        """Read the mirror's status, and perform the resulting steps. An error is logged once, and the next poll
+        retries. `hold_copy`: start no further copy step.
+        """
+        try:
+            mirror = dm.mirror(self._device)
+            copying = mirror.regions - mirror.in_sync if mirror else 0
+            self.left = (len(self._pending) + copying) * REGION_BYTES
+            has_space = self._write_log.used <= self._write_log.ring_bytes // RING_SHARE
+            may_copy = has_space and not hold_copy and self._write_log.copy_allowance >= REGION_BYTES
+            steps = self.machine.poll(mirror, pending=bool(self._pending), may_copy=may_copy)
+            if mirror and MirrorStep.TO_LINEAR in steps:
+                log.error(
+                    "The mirror of disk %s has failed: its status is %s (volume, NBD server; A is healthy). "
+                    "Detaching it. If the volume is healthy, a disk resync follows automatically. Otherwise check "
+                    "the kernel log.",
+                    self.name,
+                    mirror.devices,
+                )
+            self._perform(steps)
+        except OSError as error:
+            if str(error) != self._last_error:
+                log.error(
+                    "Cannot update the mirror of disk %s: %s. This is retried automatically. If it persists, check "
+                    "`dmsetup status` and the kernel log.",
+                    self.name,
+                    error,
+                )
+            self._last_error = str(error)
+            return
+        self._last_error = ""
+
+    def watch(self) -> None:
+        """See MirroredDisks.watch(). Raises OSError."""
+        mirror = dm.mirror(self._device)
+        if mirror is None:  # all regions are marked, and the engine determines which of them to copy
+            self._pending = []
+        elif self.machine.state is MirrorState.COPYING:  # the last copy step may be incomplete
+            self.copy(self._submitted)
+        self._submitted = []
+        self._perform(self.machine.watch(mirror))
+
+    def drain(self) -> None:
+        """Reload the mirror, for which the kernel waits until the volume and the NBD server have completed all writes
+        in flight. Raises OSError.
+        """
+        mirror = dm.mirror(self._device)
+        if mirror is None or mirror.devices != HEALTHY:  # a reload would hide the failure from poll()
+            raise OSError(errno.EAGAIN, f"disk {self.name} is not in sync")
+        self._load_mirror(None)
+
+    def copy(self, regions: Sequence[int]) -> None:
+        """See MirroredDisks.copy()."""
+        self._pending = sorted({*self._pending, *regions})
+        self.left = len(self._pending) * REGION_BYTES
+
+    def read(self, region: int) -> bytes:
+        """Read a region of the volume. Raises OSError."""
+        at = region * REGION_BYTES
+        # The guest's writes bypass the page cache, so this must too.
+        fd = os.open(dm.path_of(self._volume), os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
+        try:
+            content = memoryview(self._buffer.memory)[: self._size - at]
+            if os.preadv(fd, [content], at) != len(content):
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            return bytes(content)
+        finally:
+            os.close(fd)
+
+    def detach(self) -> None:
+        """Detach the mirror, and remove the device unless a guest has it open. Raises OSError."""
+        self._perform([MirrorStep.MARK_LOST, MirrorStep.TO_LINEAR])
+        with contextlib.suppress(OSError):
+            dm_era.remove(self._device)
+
+    def _perform(self, steps: list[MirrorStep]) -> None:
+        """Raises OSError."""
+        for step in steps:
+            match step:
+                case MirrorStep.MARK_LOST:
+                    self._write_log.mark_lost()
+                case MirrorStep.MARK_ALL:
+                    self._write_log.mark_all(self._number)
+                case MirrorStep.TO_LINEAR:
+                    dm.exchange(self._device, dm.linear(self._current_size(), self._volume))
+                case MirrorStep.TO_MIRROR:
+                    self._load_mirror(None)
+                case MirrorStep.COPY_SOME:
+                    nbytes = min(self._write_log.ring_bytes // RING_SHARE, self._write_log.copy_allowance)
+                    self._copy_some(max(1, nbytes // REGION_BYTES))
+            self.machine.done(step)
+
+    def _copy_some(self, count: int) -> None:
+        """Have the kernel copy the next `count` pending regions."""
+        some, rest = self._pending[:count], self._pending[count:]
+        # Until a region is copied, the kernel writes to the volume alone there. The next engine must resync it.
+        self._write_log.mark(self._number, some)
+        with dm_mirror_log.device(dm_mirror_log.render(-(-self._size // REGION_BYTES), some)) as sync_log:
+            self._load_mirror(sync_log)
+        self._submitted, self._pending = some, rest
+
+    def _load_mirror(self, sync_log: Device | None) -> None:
+        """Swap the table for a mirror. `sync_log`: lists the regions that are in sync; None: all are."""
+        if self._current_size() != self._size:  # the mirror would shrink the disk below the guest
+            raise OSError(errno.ESTALE, "the disk was resized during this session. Restart the primary.")
+        dm.exchange(self._device, dm.mirrored(self._size, self._volume, self.nbd, REGION_BYTES, sync_log, MARGIN))
+
+    def _current_size(self) -> int:
+        table = dm.read(self._device)
+        return table.sectors * dm.SECTOR if table else self._size
+
+
+def _remove_detached(info: DomainInfo) -> None:
+    """Remove the devices of disks that the guest had under an earlier engine, and that were detached since. The hotplug
+    script leaves them to the engine.
+    """
+    current = {dm.device_name(info.uuid, disk) for disk in info.disks}
+    for name in set(dm.names(dm.device_name(info.uuid, ""))) - current:
+        with contextlib.suppress(OSError):  # it is still open
+            dm_era.remove(name)
+
+
+def _state_of(table: dm.Table) -> MirrorState:
+    """Return the state in which the previous engine, or the hotplug script, has left a disk."""
+    if table.kind == "linear":
+        return MirrorState.LINEAR
+    return MirrorState.COPYING if table.params.startswith("disk") else MirrorState.MIRRORED

@@ -1,0 +1,101 @@
+"""Decides which device-mapper table a guest's disk has, and in which order the tables change. Pure.
+
+The table is either the volume alone (linear), or a mirror of the volume and an NBD device, whose server records the
+writes for the engine.
+
+    LINEAR ◄────── the NBD device has failed ───┬───────────────┐
+      │                                         │               │
+      └─watch()─► MIRRORED ──regions pending──► COPYING         │
+                     │ ▲                        │               │
+                     │ └──watch(), none pending─┘               │
+                     └──────────────────────────────────────────┘
+    any state ──the volume has failed──► FAILED
+
+There are two invariants. No write bypasses the NBD server undetected: either its region is pending, or the write log is
+marked as lost. And a failed NBD device is removed from the table immediately, because the kernel blocks the guest's
+writes until then.
+
+The kernel copies as fast as the volume can be read, but the secondary receives only as fast as the network allows. So
+the kernel gets a few regions at a time, and the next ones only when the write log has space for them. Otherwise the
+write log would overflow, and the copy would never finish. The next regions also wait if the copy is ahead of the
+configured resync rate.
+
+When the engine exits, the table stays. The NBD server continues to track the written regions, and the next engine
+starts from the table that it finds.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from checkpointd.devices.block.dm import MirrorStatus
+
+HEALTHY: Final = "AA"  # MirrorStatus.devices while neither the volume nor the NBD device has returned an error
+
+
+class MirrorState(Enum):
+    LINEAR = "the volume alone: writes are not recorded"
+    COPYING = "a mirror: writes are recorded, and the kernel copies out-of-sync regions to the NBD server"
+    MIRRORED = "a mirror: writes are recorded"
+    FAILED = "the volume alone, after it has returned an error: the disk is no longer protected"
+
+
+class MirrorStep(Enum):
+    """An action of the driver (mirror.py). If a step fails, the driver skips the rest and polls again later."""
+
+    MARK_LOST = "flag in the write log that writes are missing from now on"
+    MARK_ALL = "mark all regions as written, because writes were not recorded"
+    TO_LINEAR = "load a linear table"
+    TO_MIRROR = "load a mirror that copies nothing"
+    COPY_SOME = "load a mirror that copies the next pending regions"
+
+
+_STATE_AFTER: Final = {
+    MirrorStep.TO_LINEAR: MirrorState.LINEAR,
+    MirrorStep.TO_MIRROR: MirrorState.MIRRORED,
+    MirrorStep.COPY_SOME: MirrorState.COPYING,
+}
+
+
+class MirrorMachine:
+    """Tracks the table of one disk, and returns the steps that change it."""
+
+    def __init__(self, state: MirrorState) -> None:
+        """`state`: that of the device's current table."""
+        self.state = state
+        self._volume_failed = False  # detected, but the table is still a mirror
+
+    def watch(self, mirror: MirrorStatus | None) -> list[MirrorStep]:
+        """Return the steps after which every write is recorded. The engine has started to read the write log, and the
+        NBD server may be a new one. `mirror`: see poll().
+        """
+        if self.state is MirrorState.FAILED:
+            return []
+        return [*[MirrorStep.MARK_ALL] * (mirror is None), MirrorStep.TO_MIRROR]
+
+    def poll(self, mirror: MirrorStatus | None, *, pending: bool, may_copy: bool) -> list[MirrorStep]:
+        """Return the steps for the mirror's status; `mirror` is None if the table is no mirror. `pending`: there are
+        regions to copy that were not passed to the kernel yet.
+        `may_copy`: the next of them may be copied now.
+        """
+        if self.state in (MirrorState.LINEAR, MirrorState.FAILED):
+            return []
+        if mirror is None:  # another process has called NbdServer.detach()
+            self.state = MirrorState.LINEAR
+            return [MirrorStep.MARK_LOST]
+        if mirror.devices != HEALTHY:
+            self._volume_failed = mirror.devices[0] != HEALTHY[0]
+            return [MirrorStep.MARK_LOST, MirrorStep.TO_LINEAR]
+        if mirror.in_sync != mirror.regions:
+            return []
+        if pending:
+            return [MirrorStep.COPY_SOME] if may_copy else []
+        return [MirrorStep.TO_MIRROR] if self.state is MirrorState.COPYING else []
+
+    def done(self, step: MirrorStep) -> None:
+        """Record that the driver has performed a step."""
+        self.state = _STATE_AFTER.get(step, self.state)
+        if step is MirrorStep.TO_LINEAR and self._volume_failed:
+            self.state = MirrorState.FAILED

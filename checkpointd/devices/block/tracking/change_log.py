@@ -1,0 +1,437 @@
+"""Stores the persistent dirty-region bitmap of one volume, with the sync points that it refers to (baseline.py).
+
+    UUID.DISK.changes   the record: sync points, dirty regions, and evidence by which the volume is recognized
+    UUID.DISK.ID.eras   the era map (era_map.py) of the guest's last run on this host. ID is random for each run
+
+The dirty regions are those in the record, and those that the map shows as written in the record's era or later. Each
+run starts with an empty map, and the previous one is merged into the record, so the kernel never loads old metadata.
+
+The log is also the evidence that a volume still has what its guest wrote. If it is missing, damaged or outdated, the
+volume's integrity is unknown: the guest does not boot from it, and no resync overwrites it (ha/containment.py).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import heapq
+import logging
+import os
+import time
+import zlib
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import dropwhile
+from typing import TYPE_CHECKING, Annotated, Final
+
+from checkpointd.devices.block.statx import file_id
+from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.devices.block.tracking import baseline as bitmaps
+from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.devices.block.tracking import era_map
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
+from checkpointd.devices.block.tracking.era_map import EraMapFormat
+from checkpointd.devices.block.tracking.write_evidence import (
+    SAMPLE_BYTES,
+    ContentReport,
+    ExtentSample,
+    Integrity,
+    Reading,
+    Stamp,
+    VolumeEvidence,
+)
+from checkpointd.devices.block.volume import identity, loop_of
+from checkpointd.util import atomic, codec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+log = logging.getLogger(__name__)
+
+FINGERPRINT_REGIONS: Final = 8  # most recently written regions in a fingerprint; they are read at each stop and start
+SAMPLES_MAX: Final = 16  # regions with a sample; enough that some are outside the guest's working set
+SESSIONS_MAX: Final = 8  # ranges of sync points in a record; a session that stays up for one era replaces them all
+
+_COMPRESSED: Final = codec.EncodedAs(bytes, bitmaps.compress, bitmaps.decompress)
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class ChangeRecord:
+    """The content of a `.changes` file."""
+
+    volume: str  # path
+    identity: str  # of the volume: block.volume.identity()
+    stamp: Stamp
+    closed: bool = False  # set by a clean stop: no tracked write has followed `stamp`
+    points: tuple[SyncPoints, ...] = ()
+    dirty: Annotated[bytes, _COMPRESSED] = (
+        b""  # bitmap; regions beyond its end are dirty, as after the volume has grown
+    )
+    since: str = ""  # the session in which `dirty` was last cleared; "": it has all writes of the guest's history
+    map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
+    map_id: str = ""  # its file_id(), which a copy does not have
+    map_format: EraMapFormat = EraMapFormat.FLAT
+    era: int = 1  # the first era of the map that counts as dirty
+    samples: tuple[ExtentSample, ...] = ()  # newest first; each is valid while its region is clean
+    fingerprint: tuple[ExtentSample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
+
+
+class ChangeLog:
+    """The change log of one disk of one guest. Any process may call the methods; a file lock serializes them. Each
+    change is on stable storage when its method returns. All methods raise OSError.
+    """
+
+    def __init__(self, host_dir: Path, uuid: str, disk: str) -> None:
+        """`host_dir`: OwnershipStore.host_dir. The log is beside the guest's disk journal."""
+        self._directory = directory = journal_of(host_dir, uuid).parent
+        self._stem = f"{uuid}.{disk}"
+        self._path = directory / f"{self._stem}.changes"
+
+    @classmethod
+    def of(cls, era_file: Path) -> ChangeLog:
+        """Return the change log that an era map belongs to."""
+        uuid, _, disk = era_file.name.rsplit(".", 2)[0].partition(".")
+        return cls(era_file.parents[1], uuid, disk)
+
+    # ------------------------------------------------------------ evidence
+
+    def inspect(self, volume: Path) -> VolumeEvidence:
+        """Return whether a volume that is not being written has what its guest left on it, with the samples of its
+        last sync. Reads up to FINGERPRINT_REGIONS MiB. Changes and raises nothing.
+        """
+        with suppress(OSError, ValueError):
+            if record := self.load():
+                # A guest that reboots under protection keeps its device, so the volume has not been released.
+                return write_evidence.INTACT if self._is_open(record) else self._inspect(record, volume)
+        return write_evidence.NO_EVIDENCE
+
+    def report(
+        self, volume: Path, extents: Sequence[tuple[int, int]], read: Callable[[], Sequence[int]] | None = None
+    ) -> ContentReport:
+        """Read extents (offset and length, in bytes) of a volume for another host. `read`: see baseline().
+        Without a valid log, no region counts as written. Raises no OSError.
+        """
+        found = {}
+        with suppress(OSError):  # first: a write is in the era map before it reaches the volume
+            found = {each[:2]: each.crc for each in write_evidence.sample(volume, extents)}
+        since, dirty = "", None
+        with suppress(OSError, ValueError):
+            if record := self.load():
+                dirty = (
+                    _merged(record, read()) if read else b"" if self._is_open(record) else self.dirty_regions(record)
+                )
+                since = record.since
+        readings = (
+            Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))
+            for offset, length in extents
+        )
+        return ContentReport(tuple(readings), since)
+
+    def _inspect(self, record: ChangeRecord, volume: Path) -> VolumeEvidence:
+        samples = clean_samples(record.samples, self.dirty_regions(record))
+        if record.closed:
+            written = self.written_since(record, volume) and not write_evidence.only_metadata_changed(volume, record.stamp)
+        else:  # without a map, the kernel's accounting includes the writes of the secondary or of an untracked guest
+            written = record.map_name != "" and self.written_since(record, volume)
+        if written or not write_evidence.matches(volume, (*samples, *(record.fingerprint if record.closed else ()))):
+            return write_evidence.MODIFIED
+        return VolumeEvidence(Integrity.INTACT, samples, tuple(each.session for each in record.points))
+
+    def _is_open(self, record: ChangeRecord) -> bool:
+        """Return whether dm-era has the era map open. It can then be read only through a metadata snapshot."""
+        running = not record.closed and record.map_format is EraMapFormat.DM_ERA
+        return running and loop_of(self._directory / record.map_name) is not None
+
+    # ------------------------------------------------------------ while the guest runs on this host
+
+    def start(self, volume: Path, size: int, kind: EraMapFormat, attach: Callable[[Path], None] | None = None) -> Path:
+        """Start a run of the guest on a volume of `size` bytes, and return its empty era map. Every write must be
+        entered there before it reaches the volume. If that cannot be arranged, call stop_tracking().
+
+        `attach` formats the map. The record names it only afterwards, so a crash never leaves one that is unreadable.
+        """
+        with self._locked():
+            record = self._verified(volume) or replace(_new(volume), dirty=_clean(size))
+            write_evidence.flush(volume)  # a write that a power failure undoes would be in no map
+            path = self._directory / f"{self._stem}.{os.urandom(8).hex()}.eras"
+            regions = bitmaps.region_count(size)
+            with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+                os.posix_fallocate(file.fileno(), 0, era_map.size_of(kind, regions))
+                os.fsync(file.fileno())
+            os.utime(path, ns=(0, time.time_ns()))  # see _map_overwritten()
+            if attach:
+                attach(path)
+            self._store(replace(record, map_name=path.name, map_id=identity(path), map_format=kind))
+            return path.absolute()
+
+    def stop(self, era_file: Path, volume: Path) -> None:
+        """Store the fingerprint of the volume, because the run with this era map has ended cleanly. `volume`: its
+        OpenVolume.source.
+        """
+
+        def closed(record: ChangeRecord) -> ChangeRecord:
+            eras = era_map.read(era_file, record.map_format)
+            recent = heapq.nlargest(FINGERPRINT_REGIONS, filter(eras.__getitem__, range(len(eras))), eras.__getitem__)
+            offsets = [region * REGION_BYTES for region in recent] + [each.offset for each in record.fingerprint]
+            write_evidence.flush(volume)
+            extents = [(offset, REGION_BYTES) for offset in dict.fromkeys(offsets)][:FINGERPRINT_REGIONS]
+            fingerprint = tuple(write_evidence.sample(volume, extents))
+            points = () if self._map_overwritten(record) else record.points
+            record = replace(record, points=points, dirty=_merged(record, eras))  # the map has no checksum
+            return replace(record, closed=True, stamp=write_evidence.stamp(volume), fingerprint=fingerprint)
+
+        self._update(era_file, closed)
+
+    def stop_tracking(self, volume: Path | None = None) -> None:
+        """Mark all regions as dirty, because the guest is about to write without an era map. If that cannot be stored,
+        remove the log. `volume`: that of a start() that has failed.
+        """
+        try:
+            with self._locked():
+                if record := _new(volume) if volume else self.load():
+                    self._store(ChangeRecord(record.volume, record.identity, record.stamp))
+        except (OSError, ValueError):
+            self.remove()
+
+    def baseline(self, era_file: Path, read: Callable[[], Sequence[int]]) -> Baseline | None:
+        """Return the baseline of the volume during the run with this era map; None: there is none. `read` returns the
+        content of the map, and may raise ValueError.
+        """
+        with self._locked(), self._ignoring_damage():
+            record = self.load()
+            if record is not None and record.map_name == era_file.name and record.points:
+                dirty = _merged(record, read())
+                return None if self._map_overwritten(record) else Baseline(record.points, dirty)
+        return None
+
+    def extend(self, era_file: Path, points: SyncPoints) -> None:
+        """Add epochs that the guest reaches in this run to the sync points. If their session is already there, only its
+        last epoch changes.
+        """
+
+        def extended(record: ChangeRecord) -> ChangeRecord:
+            first = next((known.first for known in record.points if known.session == points.session), points.first)
+            others = [known for known in record.points if known.session != points.session]
+            return replace(record, points=(*others[1 - SESSIONS_MAX :], points._replace(first=first)))
+
+        self._update(era_file, extended)
+
+    def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: Sequence[ExtentSample]) -> None:
+        """Replace the sync points, and clear all regions that were not written in `era` or later.
+
+        Each earlier write must be on the volume's stable storage, and in the first of these epochs. `size`: of the
+        disk, in bytes. `samples`: read from the volume during `era`.
+        """
+
+        def advanced(record: ChangeRecord) -> ChangeRecord:
+            cleared = replace(record, dirty=_clean(size), since=points.session, era=era)
+            return replace(cleared, points=(points,), samples=tuple(samples))
+
+        self._update(era_file, advanced)
+
+    def narrow(
+        self, era_file: Path, session: str, epoch: int, era: int, dirty: bytes, samples: Sequence[ExtentSample]
+    ) -> None:
+        """Like advance(), to an epoch that is already among the sync points; otherwise this does nothing. `dirty`: the
+        bitmap of the regions that were written after that epoch and before `era`.
+        """
+
+        def narrowed(record: ChangeRecord) -> ChangeRecord:
+            points = [*dropwhile(lambda each: each.session != session, record.points)]
+            if not points or not points[0].first <= epoch <= points[0].last:
+                return record
+            points[0] = points[0]._replace(first=epoch)
+            return replace(record, points=tuple(points), dirty=dirty, since=session, era=era, samples=tuple(samples))
+
+        self._update(era_file, narrowed)
+
+    def take_samples(self, volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
+        """Flush the volume, and sample it at these offsets (bytes, newest first) and at those of the record."""
+        with self._ignoring_damage():
+            if record := self.load():
+                write_evidence.flush(volume)
+                return _sample(volume, [*offsets, *(each.offset for each in record.samples)])
+        return []
+
+    # ------------------------------------------------------------ while this host is the secondary
+
+    def reopen(self, volume: Path) -> Baseline | None:
+        """Return the baseline of a volume that the secondary is about to overwrite; None: there is none. Call
+        mark() before each write.
+        """
+        with self._locked():
+            record = self._verified(volume)
+            if record is None or not record.points:
+                self._remove()
+                return None
+            self._store(replace(record, fingerprint=()))
+            return Baseline(record.points, record.dirty)
+
+    def mark(self, dirty: bytes) -> None:
+        """Replace the bitmap that reopen() returned by a superset."""
+        self._update(None, lambda record: replace(record, dirty=dirty))
+
+    def reset(self, volume: Path, baseline: Baseline, samples: Sequence[ExtentSample], *, closed: bool) -> None:
+        """Start the log of a replica from what its journal has. `baseline`: with one sync point. `closed`: the
+        secondary will not write to the volume again.
+        """
+        points, dirty = baseline
+        with self._locked():
+            record = replace(_new(volume), points=points, dirty=dirty, since=points[0].session)
+            self._store(replace(record, closed=closed, samples=tuple(samples)))
+
+    def remove(self) -> None:
+        """Remove the log, because it no longer describes the volume."""
+        if self._path.exists():
+            with self._locked():
+                self._remove()
+
+    # ------------------------------------------------------------ files
+
+    def load(self) -> ChangeRecord | None:
+        """Return the record; None: there is none. Raises ValueError if it is damaged, or is a copy."""
+        try:
+            with self._path.open("rb") as file:
+                body, _, crc = file.read().rpartition(b"\n")
+                this_file = file_id(file.fileno())
+        except FileNotFoundError:
+            return None
+        if crc != b"%08x" % zlib.crc32(body):
+            raise ValueError("the record has a wrong checksum")
+        stored_in, record = codec.loads(tuple[str, ChangeRecord], body)
+        if stored_in != this_file:
+            raise ValueError("the record was copied, or restored from a backup")
+        with suppress(FileNotFoundError):  # reported when the map is read
+            if record.map_name and identity(self._directory / record.map_name) != record.map_id:
+                raise ValueError("its era map was copied, or restored from a backup")
+        return record
+
+    def dirty_regions(self, record: ChangeRecord) -> bytes:
+        """Return the bitmap of a record together with its era map, which is not in use. Raises ValueError."""
+        if not record.map_name:
+            return record.dirty
+        return _merged(record, era_map.read(self._directory / record.map_name, record.map_format))
+
+    def written_since(self, record: ChangeRecord, volume: Path) -> bool:
+        """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
+        if record.closed or not record.map_name or record.map_format is not EraMapFormat.FLAT:
+            return write_evidence.written_since(volume, record.stamp, closed=record.closed)
+        # A power failure may have lost the map's latest modification time, but the crash came before this boot.
+        last_write_ns = max((self._directory / record.map_name).stat().st_mtime_ns, write_evidence.booted_ns())
+        return volume.stat().st_ctime_ns > last_write_ns
+
+    def _map_overwritten(self, record: ChangeRecord) -> bool:
+        """Return whether another program may have written to the era map, so that dirty regions are missing from it."""
+        if record.closed or not record.map_name:
+            return False
+        path = self._directory / record.map_name
+        if record.map_format is EraMapFormat.DM_ERA:
+            return write_evidence.written_since(path, record.stamp, closed=False)
+        written_ns = 0
+        with suppress(FileNotFoundError):
+            written_ns = os.stat(record.volume).st_mtime_ns
+        # The writer of a flat map sets its modification time explicitly, and never to before the last write.
+        status = path.stat()
+        return status.st_mtime_ns == status.st_ctime_ns or status.st_mtime_ns < written_ns < status.st_ctime_ns
+
+    def _verified(self, volume: Path) -> ChangeRecord | None:
+        """Return the record with its era map merged into it, for a volume that is not in use. It keeps its sync points
+        only if nothing at all has changed the volume. None: there is no valid record.
+        """
+        with self._ignoring_damage():
+            record = self.load()
+            if record is None:
+                return None
+            merged = replace(_new(volume), dirty=self.dirty_regions(record), since=record.since)
+            found = self._inspect(record, volume)
+            same = merged.identity == record.identity and found.integrity is Integrity.INTACT
+            if same and not (self.written_since(record, volume) or self._map_overwritten(record)):
+                return replace(merged, points=record.points, samples=found.samples, fingerprint=record.fingerprint)
+            log.info("%s has changed outside checkpointd. The next resync compares the entire disk.", volume)
+            return merged
+        return None
+
+    def _update(self, era_file: Path | None, change: Callable[[ChangeRecord], ChangeRecord]) -> None:
+        """Change the record if it belongs to this era map, and not to a later run."""
+        with self._locked(), self._ignoring_damage():
+            record = self.load()
+            if record is not None and record.map_name == (era_file.name if era_file else ""):
+                self._store(change(record))
+
+    def _store(self, record: ChangeRecord) -> None:
+        """Replace the record atomically, and delete the era maps of earlier runs. The record names its own file, so
+        that a copy from a backup is recognized.
+        """
+
+        def content(fd: int) -> bytes:
+            body = codec.dumps((file_id(fd), record))
+            return b"%s\n%08x" % (body, zlib.crc32(body))
+
+        atomic.put(self._directory, self._path.name, content)
+        self._remove_maps(record.map_name)
+
+    def _remove(self) -> None:
+        atomic.remove(self._directory, self._path.name)
+        self._remove_maps("")
+
+    def _remove_maps(self, keep: str) -> None:
+        for name in os.listdir(self._directory):
+            if name.startswith(f"{self._stem}.") and name.endswith(".eras") and name != keep:
+                (self._directory / name).unlink(missing_ok=True)
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        atomic.make_directory(self._directory)
+        lock = os.open(self._path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(lock)
+
+    @contextmanager
+    def _ignoring_damage(self) -> Iterator[None]:
+        """Log why the change log is invalid, and continue after the `with` block."""
+        try:
+            yield
+        except (ValueError, FileNotFoundError) as error:
+            log.warning(
+                "%s is invalid: %s. The volume cannot be verified. See `checkpointd runbook volume-unverified`.",
+                self._path,
+                error,
+            )
+
+
+def _new(volume: Path) -> ChangeRecord:
+    return ChangeRecord(str(volume), identity(volume), write_evidence.stamp(volume))
+
+
+def _clean(size: int) -> bytes:
+    """Return the empty bitmap of a disk. A short last region is left out, and so is dirty: it changes if the disk
+    grows.
+    """
+    return bytes(size // REGION_BYTES)
+
+
+def _merged(record: ChangeRecord, eras: Sequence[int]) -> bytes:
+    """Return the bitmap of a record together with its era map."""
+    written = bytes(era >= record.era for era in eras)
+    return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
+
+
+def _is_clean(dirty: bytes, offset: int) -> bool:
+    return dirty.startswith(b"\0", offset // REGION_BYTES)
+
+
+def clean_samples(samples: Iterable[ExtentSample], dirty: bytes) -> tuple[ExtentSample, ...]:
+    """Return the samples whose regions are clean in a bitmap."""
+    return tuple(each for each in samples if _is_clean(dirty, each.offset))
+
+
+def _sample(volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
+    """Sample a volume at the first of these offsets in each region."""
+    by_region: dict[int, int] = {}
+    for offset in offsets:
+        by_region.setdefault(offset // REGION_BYTES, offset // SAMPLE_BYTES * SAMPLE_BYTES)
+    return write_evidence.sample(volume, [(offset, SAMPLE_BYTES) for offset in by_region.values()][:SAMPLES_MAX])

@@ -1,0 +1,276 @@
+"""Decides from the ownership record which host may start a guest, and which copy may be overwritten. Pure.
+
+A wrong permission runs a guest twice or destroys its only current copy. A wrong refusal costs an operator one command.
+So every uncertain case is refused. containment.py compares the two hosts' copies.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.devices.block.tracking.write_evidence import Integrity
+from checkpointd.ha.containment import Comparison, Reason, Verdict, VolumeProbe
+from checkpointd.ha.ownership import TRACKED, Side
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from checkpointd.ha.ownership import Ownership
+
+
+class RefusalCode(StrEnum):
+    """The Problem codes of refusals. They are stable: the peer receives them, and `status --json` shows them."""
+
+    NOT_OWNER = "not-owner"  # the peer has the current disks
+    RESTORED = "restored"  # the record may be out of date
+    VOLUME_CHANGED = "volume-changed"  # a volume was replaced or overwritten
+    VOLUME_UNVERIFIED = "volume-unverified"  # a volume's change log is missing or damaged
+    MIGRATION = "migration"  # a live migration would leave the disks behind
+    PEER_UNREACHABLE = "peer-unreachable"  # the peer may have failed over
+    PEER_UNVERIFIED = "peer-unverified"  # the peer's record is an ancestor, but the volumes cannot be compared
+    PEER_UNKNOWN = "peer-unknown"  # the peer has lost its record, so it may have run the guest
+    NOT_COMPARED = "not-compared"  # the peer needs checksums of the volumes here
+    REPLICA = "replica"  # a replica of the guest's memory exists, and may be started
+    RUNNING = "running"  # the guest runs on the peer
+    STALE = "stale"  # the peer's disks descend from these
+    SPLIT_BRAIN = "split-brain"  # neither copy descends from the other
+    NOT_ASSIGNED = "not-assigned"  # the administrator of this host has not given the volume to the guest
+    NO_PERMIT = "no-permit"  # the cluster has not confirmed since this host's boot that it owns the guest
+    LATER_TERM = "later-term"  # the standby has adopted a record that this host has not
+
+
+# Replies that are no evidence for or against a start. This host's own record then has to rule a failover out.
+INCONCLUSIVE: Final = (RefusalCode.PEER_UNREACHABLE, RefusalCode.PEER_UNVERIFIED)
+
+
+def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
+    """Return whether a volume has what the record's generations describe for its disk. They describe nothing of a disk
+    that is being added, so any volume that is not another disk's is intact.
+    """
+    tracked = {(each.disk, each.identity) for each in record.volumes if each.content in TRACKED}
+    if (probe.disk, probe.identity) in tracked:
+        return probe.evidence.integrity
+    replaces = any(probe.disk == disk or probe.identity == identity for disk, identity in tracked)
+    return Integrity.MODIFIED if replaces else Integrity.INTACT
+
+
+# -------------------------------------------------------------------- starting a guest
+
+
+@dataclass(frozen=True, slots=True)
+class StartAttempt:
+    """A domain that is about to run on this host."""
+
+    domain: str  # its identity_of(); "": it does not exist yet
+    volumes: Sequence[VolumeProbe] = ()
+    incoming: bool = False  # the toolstack receives its memory from another host: a failover or a live migration
+
+
+def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> Problem | None:
+    """Return why a domain of the guest may not run on this host; None: it may.
+
+    `peer`: the objection() of the guest's other host, PEER_UNREACHABLE if the query has failed, or None.
+    """
+    guest = shlex.quote(record.display_name)
+    force = f"`checkpointd standalone {guest} --force`"
+    failover = record.failover is not None and record.failover.is_of(record)
+    if refusal := _cluster_refusal(record, start, failover=failover):
+        return refusal
+    if start.incoming and start.volumes and not failover:
+        return Problem(
+            RefusalCode.MIGRATION,
+            f"Neither `xl migrate` nor a recording transfers the disks of {guest}, so the guest is not started.",
+            f"To move it, protect it to this host, and run `checkpointd switchover {guest}` on its host.",
+        )
+    if record.owner is None:
+        return Problem(
+            RefusalCode.RESTORED,
+            f"The ownership record of {guest} was lost, restored or copied, so another host may have newer data. The "
+            "guest is not started.",
+            f"Check `checkpointd status` on its other host. To start it here, run {force}.",
+        )
+    if record.secondary is Side.LOCAL:
+        return Problem(
+            RefusalCode.REPLICA,
+            f"This host is the secondary of {guest}, so the guest is not started.",
+            f"If its primary is lost, run `checkpointd failover {guest} --force`.",
+        )
+    if record.owner is Side.PEER and (record.volumes or start.volumes):
+        override = f"`checkpointd failover {guest} --force`" if record.replicas else force
+        return Problem(
+            RefusalCode.NOT_OWNER,
+            f"{record.peer.host if record.peer else 'Another host'} owns {guest}, so the disks here may be stale. The "
+            "guest is not started.",
+            f"Start it on its owner, or run {override} to start it from the disks here.",
+        )
+    if refusal := _volume_refusal(record, start):
+        return refusal
+    if peer is None or (peer.code in INCONCLUSIVE and record.secondary is None):
+        return None
+    if peer.code == RefusalCode.PEER_UNREACHABLE:
+        return Problem(
+            peer.code,
+            f"{guest} was protected, and its secondary may have failed over. {peer.message} The guest is not started.",
+            f"Start the secondary. If its host is lost, make sure that the host is off and run {force}.",
+        )
+    where = record.peer.host if record.peer else "its secondary"
+    return Problem(peer.code, f"{guest} is not started, because of its copy on {where}. {peer.message}", peer.hint)
+
+
+def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
+    if not record.term:
+        return None  # never protected, so no other copy exists
+    guest = shlex.quote(record.display_name)
+    accept = f"`checkpointd disk accept {guest}`"
+    for probe in start.volumes:
+        match integrity_of(record, probe):
+            case Integrity.MODIFIED:
+                return Problem(
+                    RefusalCode.VOLUME_CHANGED,
+                    f"{probe.path} was replaced or modified while {guest} was not running, so it may be stale. The "
+                    "guest is not started.",
+                    f"Put the right volume back, or run {accept} to use this one.",
+                )
+            case Integrity.UNKNOWN:
+                return Problem(
+                    RefusalCode.VOLUME_UNVERIFIED,
+                    f"{probe.path} cannot be verified, because it is unreadable, or its change log is missing, damaged "
+                    f"or restored. It may be stale, so {guest} is not started.",
+                    f"If it has the right data, run {accept}.",
+                )
+    return None
+
+
+def _cluster_refusal(record: Ownership, start: StartAttempt, *, failover: bool) -> Problem | None:
+    """Apply the rules for a managed guest, with or without disks. The start gate also checks its permit."""
+    if record.cluster is None:
+        return None
+    guest = shlex.quote(record.display_name)
+    if not record.cluster.is_owner:
+        return Problem(
+            RefusalCode.NOT_OWNER,
+            f"Another host of the cluster owns {guest}. The guest is not started.",
+            f"Run `checkpointd start {guest}` to start it there, or `checkpointd switchover {guest}` to move it.",
+        )
+    if start.incoming and (not failover or record.is_promotion_cancelled):
+        return Problem(
+            RefusalCode.MIGRATION,
+            f"{guest} belongs to the cluster, so it is not started by `xl migrate` or from a recording.",
+            f"To move it, run `checkpointd switchover {guest}`.",
+        )
+    if record.never_ran and not start.incoming:
+        return Problem(
+            RefusalCode.REPLICA,
+            f"A failover of {guest} to this host is in progress, so the guest is not started from its disks.",
+            "Check `checkpointd status`.",
+        )
+    return None
+
+
+def no_permit(record: Ownership) -> Problem:
+    """Return the refusal for a managed guest without a permit (permits.py)."""
+    guest = shlex.quote(record.display_name)
+    return Problem(
+        RefusalCode.NO_PERMIT,
+        f"{guest} belongs to the cluster, and may have failed over while this host was down. The guest is not started.",
+        f"The agent starts it if this host is still the owner. Check `checkpointd status`, or run `checkpointd start "
+        f"{guest}`.",
+    )
+
+
+def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
+    """Return whether may_start() needs the peer's objection. It does not for a further device of a running domain."""
+    running = record.owner is Side.LOCAL and start.domain != "" and start.domain == record.domain
+    return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
+
+
+def objection(record: Ownership, disks: Comparison, *, running: bool, replica: bool, term: int = 0) -> Problem | None:
+    """Return why the peer must not start the guest; None: it may. `record`: this host's.
+
+    `disks`: whether the peer's disks contain this host's. `running`: the guest runs on this host. `replica`: this host
+    has or is receiving a replica of its memory. `term`: the peer's cluster_term. The text is for the peer's operator.
+    """
+    guest = shlex.quote(record.display_name)
+    if term and record.cluster and record.owner is not None:
+        # A stale domain here, or a replica of an earlier term, can never run.
+        hint = "Check `checkpointd status`."
+        if record.term > term:
+            return Problem(RefusalCode.LATER_TERM, f"The guest is in term {record.term} there, not in {term}.", hint)
+        if record.term == term and (replica or record.cluster.has_claim):
+            return Problem(RefusalCode.REPLICA, "The standby has a replica, and may fail over to it.", hint)
+    elif running:
+        return Problem(RefusalCode.RUNNING, "The guest runs on the peer.", "Protect it from that host.")
+    elif replica:
+        return Problem(
+            RefusalCode.REPLICA,
+            "The peer has a replica of the running guest, and may fail over to it.",
+            f"On the peer, run `checkpointd failover {guest} --force` to resume the guest, or `checkpointd discard "
+            f"{guest}` to drop the replica.",
+        )
+    elif term:
+        return Problem(RefusalCode.PEER_UNREACHABLE, "The standby has no current record of the guest.")
+    # In a cluster, etcd is the evidence that no other host has run the guest. It has none about the owner's volumes.
+    if disks.reason is None or (term and disks.reason not in (Reason.WRITES_MISSING, Reason.NOT_COMPARED)):
+        return None
+    text = f"The secondary's copy ({disks.path}) {disks.reason.text}."
+    force = f"If the disks here are the current ones, run `checkpointd standalone {guest} --force`."
+    match disks.reason:
+        case Reason.NEWER:
+            hint = f"Start the guest on the peer, or run `checkpointd discard {guest}` there to drop the newer data."
+            return Problem(RefusalCode.STALE, "The peer has newer disks.", hint)
+        case Reason.WRITES_MISSING:
+            hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` to use this one."
+            return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
+        case Reason.BOTH_CHANGED | Reason.UNRELATED | Reason.UNBUFFERED:
+            return split_brain(record.display_name, disks.reason, disks.path)
+        case Reason.NOT_COMPARED:
+            return Problem(RefusalCode.NOT_COMPARED, text, "Retry.")
+        case Reason.NO_RECORD:
+            return Problem(RefusalCode.PEER_UNKNOWN, f"{text} It may be newer.", force)
+        case Reason.MODIFIED | Reason.UNVERIFIED | Reason.SOURCE_UNREADABLE:
+            return Problem(RefusalCode.PEER_UNVERIFIED, text, force)
+
+
+def unreadable_record(guest: str, *, term: int) -> Problem:
+    """Return the objection() of a host that cannot read its record."""
+    return Problem(
+        RefusalCode.PEER_UNREACHABLE if term else RefusalCode.PEER_UNKNOWN,
+        "The secondary cannot read its ownership record, so it may have run the guest.",
+        f"See its log. If the disks here are the current ones, run `checkpointd standalone {guest} --force`.",
+    )
+
+
+# -------------------------------------------------------------------- overwriting a copy
+
+
+def may_overwrite(
+    record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison, *, created: bool
+) -> Problem | None:
+    """Return why the secondary may not write a primary's data to these volumes; None: it may. `comparison`: of these
+    volumes with that primary's. `created`: the secondary creates such volumes itself, so they need no assignment.
+    """
+    for probe in volumes:
+        known = record.volume(probe.path)
+        if not created and (known is None or known.identity != probe.identity):
+            what = "was replaced, and the new volume is" if known else "is"
+            return Problem(
+                RefusalCode.NOT_ASSIGNED,
+                f"{probe.path} on the secondary {what} not assigned to {record.display_name}, so nothing is written to "
+                "it.",
+                f"On the secondary's host, run `checkpointd disk assign {record.uuid} {shlex.quote(probe.path)}`.",
+            )
+    return split_brain(record.display_name, comparison.reason, comparison.path) if comparison.reason else None
+
+
+def split_brain(name: str, reason: Reason, what: str) -> Problem:
+    """Return the refusal to replace `what`, the secondary's copy of a guest."""
+    finding = "Split brain" if reason.verdict is Verdict.DIVERGED else "Split brain cannot be ruled out"
+    return Problem(
+        RefusalCode.SPLIT_BRAIN,
+        f"{finding}: the secondary's copy of {name} ({what}) {reason.text}. Nothing is overwritten.",
+        f"Choose the copy to discard, and run `checkpointd discard {shlex.quote(name)}` on its host.",
+    )

@@ -1,0 +1,125 @@
+"""Runs a cluster on this machine: a real etcd, and hosts with embedded guests, set up by the operator's commands.
+
+A host is the set of processes that use one state directory and one run directory.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import time
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
+
+from deploy.demos.etcd import EtcdCluster
+from deploy.demos.ports import HOST, free_port
+from deploy.demos.rig import PATIENCE, Rig, RigError
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.util.closing import Closing
+from checkpointd.util.spawn import module_command
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from pathlib import Path
+
+    from checkpointd.util.domain_info import DomainInfo
+
+COMMAND_LIMIT = 3 * PATIENCE  # s; a command may wait for several processes to start, one after the other
+
+
+class ClusterHost(Closing):
+    """One host. Methods raise RigError."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        directory.mkdir()
+        self.name = name
+        self.rig = Rig(directory)
+        self.hypervisor = EmbeddedHypervisor(name, self.rig.run_dir)
+
+    def join(self, endpoints: str) -> str:
+        """Join the cluster whose etcd is at `endpoints`. Return the command's output."""
+        ports = (f"--{kind}-port={free_port()}" for kind in ("agent", "control", "bulk"))
+        return self.run("cluster", "join", "--etcd", endpoints, "--name", self.name, *ports, "--no-start")
+
+    def power_on(self) -> None:
+        """Start the agent, as a boot would. It starts everything else."""
+        self.rig.start("agent", "agent", "--no-metrics").ready()
+
+    def power_off(self) -> None:
+        """Kill all of the host's processes at one instant, and delete what was only in its memory."""
+        self.rig.close()
+        toolstack.erase_volatile(self.rig.run_dir)
+
+    def create_guest(self, name: str, *options: str) -> DomainInfo:
+        """Start an embedded guest with the key-value store. `options` are those of `checkpointd guest`."""
+        address = f"{HOST}:{free_port(socket.SOCK_DGRAM)}"
+        names = ("--name", name, "--namespace", self.name, "--listen", address)
+        self.rig.guest_is_up(self.rig.start(name, "guest", *names, *options))
+        return next(info for info in self.hypervisor.domains() if info.name == name)
+
+    def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run `checkpointd ARGUMENTS`. Its stdout includes stderr."""
+        try:
+            return subprocess.run(
+                module_command("checkpointd.cli.main", *arguments),
+                env=self.rig.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=COMMAND_LIMIT,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            raise self._failed(arguments, f"did not complete within {COMMAND_LIMIT:.0f} s") from None
+
+    def run(self, *arguments: str) -> str:
+        """Run a command that must succeed, and return its output."""
+        result = self.call(*arguments)
+        if result.returncode:
+            raise self._failed(arguments, f"exited with code {result.returncode}: {result.stdout}")
+        return result.stdout
+
+    def status(self) -> dict[str, Any]:
+        """Return the cluster's part of `checkpointd status --json`."""
+        cluster: dict[str, Any] = json.loads(self.call("status", "--json").stdout)["cluster"]
+        return cluster
+
+    def wait_for(self, condition: Callable[[dict[str, Any]], bool], what: str) -> dict[str, Any]:
+        """Return the first status() that meets the condition. `what` describes it in an error."""
+        deadline = time.monotonic() + COMMAND_LIMIT
+        while not condition(status := self.status()):
+            if time.monotonic() > deadline:
+                raise self._failed(["status"], f"did not show {what}:\n{self.call('status').stdout}")
+        return status
+
+    def _failed(self, arguments: Sequence[str], how: str) -> RigError:
+        return RigError(
+            f"`checkpointd {' '.join(arguments)}` on {self.name} {how}\nFix the cause in the logs below, then retry.\n"
+            f"{self.rig.logs()}"
+        )
+
+    def close(self) -> None:
+        self.power_off()
+
+
+class ClusterRig(Closing):
+    """Starts etcd and the hosts' agents in `directory`, and kills everything at close(). The path has to be short,
+    because it contains Unix sockets. Raises RigError.
+    """
+
+    def __init__(self, directory: Path, names: Sequence[str] = ("alpha", "beta", "gamma"), *, members: int = 3) -> None:
+        """`names`: of the hosts. `members`: of etcd."""
+        with ExitStack() as stack:
+            self.etcd = stack.enter_context(EtcdCluster(directory / "etcd", members))
+            self.etcd.start()
+            self.hosts = {name: stack.enter_context(ClusterHost(directory / name, name)) for name in names}
+            for host in self.hosts.values():
+                host.join(self.etcd.endpoints)
+                host.power_on()
+            self._stack = stack.pop_all()
+
+    def close(self) -> None:
+        self._stack.close()

@@ -1,0 +1,243 @@
+"""The driver of the COLO policy: runs the packet mirror, requests the secondary VM, and steers the scheduler."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.daemon.units import format_duration
+from checkpointd.primary.colo import history, problems
+from checkpointd.primary.colo.mirror import MirrorThread
+from checkpointd.primary.colo.policy import ColoPolicy
+from checkpointd.primary.colo.pending_output import Releases
+from checkpointd.primary.machine import PrimaryState
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.scheduler import MAX_FILL, Trigger
+from checkpointd.util import failpoints
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.wire import versions
+from checkpointd.wire.messages import ColoRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.daemon.metrics import PrimaryMetrics
+    from checkpointd.daemon.status import ColoStatus
+    from checkpointd.devices.net.base import OutputBuffer
+    from checkpointd.primary.machine import PrimaryMachine
+    from checkpointd.primary.peer import SecondaryPeer
+    from checkpointd.util.clock import Clock
+    from checkpointd.util.problem import Problem
+    from checkpointd.wire.control_client import ControlLink
+    from checkpointd.wire.messages import ColoReport
+    from checkpointd.wire.mirror_client import MirrorLink
+
+log = logging.getLogger(__name__)
+
+REQUEST_INTERVAL_NS: Final = 500_000_000  # between two ColoRequest, whose replies also repair a lost report
+
+
+class ColoDriver:
+    """Adds COLO to one engine. Epoch loop thread only, except status()."""
+
+    def __init__(
+        self,
+        machine: PrimaryMachine,
+        output: OutputBuffer,
+        control: ControlLink,
+        peer: SecondaryPeer,
+        metrics: PrimaryMetrics,
+        *,
+        connect: Callable[[ControlLink, int, int], MirrorLink],
+        handle: Callable[[e.PrimaryEvent], None],
+        count_dirty: Callable[[], int],
+        record: Callable[[history.ColoEvent], None],
+        clock: Clock,
+    ) -> None:
+        """`machine` is only read; `handle` passes an event to it. `connect` creates the mirror link of a session and
+        term. `count_dirty`: see MemoryCapture. `record` adds an event to the history.
+        """
+        self._machine = machine
+        self._output = output
+        self._control = control
+        self._peer = peer
+        self._metrics = metrics
+        self._connect = connect
+        self._handle = handle
+        self._count_dirty = count_dirty
+        self._clock = clock
+        self._record = record
+        self._interval_ns = machine.scheduler.interval.min_ns
+        self._policy = ColoPolicy(self._interval_ns, machine.policy.max_output_delay_ns)
+        self._mirror: MirrorThread | None = None
+        self._counted = Releases()  # the mirror's totals that the policy has
+        self._attempt = 0  # of the mirror
+        self._transfer_ns: int | None = None  # as the scheduler has it
+        self._next_request_ns = 0
+        self._next_count_ns = 0
+        self._closed = -1  # the last output epoch that a checkpoint has closed
+        self._paused_at: dict[int, int] = {}  # when the pause of each unacked epoch began
+        self._recorded = self.status()  # at the last change that the history and the log show
+        self.deadline: int | None = None  # when to call update() at the latest, in ns
+
+    def status(self) -> ColoStatus:
+        """Thread-safe."""
+        return self._policy.status(self._clock())
+
+    @property
+    def mirroring(self) -> bool:
+        return self._mirror is not None
+
+    @property
+    def has_left(self) -> bool:
+        """See ColoPolicy.has_left."""
+        return self._policy.has_left or not self._peer_supports_colo
+
+    # ------------------------------------------------------------ results of the engine's instructions
+
+    def staged(self, epoch: int, event: e.Staged) -> None:
+        """Record a checkpoint."""
+        now = self._clock()
+        self._paused_at[epoch] = now - event.pause_ns
+        if (length_ns := self._policy.staged(epoch, now)) is not None:
+            self._metrics.colo_checkpoint(length_ns)
+        if event.closed is not None:
+            self._closed = event.closed
+            if self._mirror is not None:
+                self._mirror.checkpoint(epoch, event.closed)
+
+    def released(self, closed: int) -> None:
+        """Record that an ack has released all output epochs up to `closed`."""
+        if self._mirror is not None:
+            self._mirror.acked(closed)
+
+    def acked(self, epoch: int) -> None:
+        now = self._clock()
+        self._policy.acked(epoch, now - self._paused_at.get(epoch, now), now)
+        self._paused_at = {later: at for later, at in self._paused_at.items() if later > epoch}
+
+    # ------------------------------------------------------------ events
+
+    def on_report(self, report: ColoReport) -> None:
+        was_lost, rollbacks = self._policy.vm_lost, self._policy.rollback_count
+        trigger = self._policy.reported(report, self._clock())
+        if self._policy.rollback_count > rollbacks:
+            self._metrics.colo_rollback(report.rollback_ns)
+        if self._policy.vm_lost and not was_lost:
+            log.error("%s", problems.VM_LOST.message)
+            self._metrics.alarm()
+            self._record_change()
+        if trigger is not None:
+            failpoints.point("primary.vm-lost" if trigger is Trigger.VM_LOST else "primary.diverged")
+            self._handle(e.CheckpointRequested(trigger))
+
+    def on_output_read(self, waited_ns: int) -> None:
+        """Process a reading of the output buffer, whose oldest frame has waited for at least `waited_ns`. The mirror
+        thread cannot time a frame whose record was lost.
+        """
+        now = self._clock()
+        if self._policy.active and now >= self._policy.late_at(now - waited_ns) and not self._machine.in_flight:
+            self._handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
+
+    def update(self) -> None:
+        """Advance the policy, and apply its decisions. Call this after each event of the epoch loop."""
+        now, policy = self._clock(), self._policy
+        self._count_releases()
+        if self._mirror is not None and self._mirror.error is not None:
+            policy.fail(problems.mirror_failed(self._mirror.error), now)
+        policy.tick(self._obstacle(), now)
+        while policy.attempt != self._attempt:  # twice if the mirror cannot be opened
+            self._restart_mirror(now)
+        if now >= self._next_request_ns and self._machine.peer_up and self._peer_supports_colo:
+            self._next_request_ns = now + REQUEST_INTERVAL_NS
+            self._control.send(ColoRequest(policy.attempt))
+        self._record_change()
+        if (transfer_ns := policy.transfer_ns) != self._transfer_ns:
+            if None in (transfer_ns, self._transfer_ns):
+                failpoints.point("primary.colo-started" if policy.active else "primary.colo-stopped")
+            self._transfer_ns = transfer_ns
+            self._handle(e.ColoChanged(transfer_ns))
+        self._check_oldest_frame(now)
+        self._check_dirty_pages(now)
+
+    def close(self) -> None:
+        """Stop the packet mirror. Idempotent."""
+        if self._mirror is not None:
+            self._mirror.close()
+            self._count_releases()
+            self._mirror = None
+            with suppress(CheckpointdError):  # the guest's host may be gone, and its mirror with it
+                self._output.close_mirror()
+
+    @property
+    def _peer_supports_colo(self) -> bool:
+        return versions.has_kind("COLO_REQUEST", self._control.version or 0)
+
+    def _obstacle(self) -> Problem | None:
+        machine = self._machine
+        if machine.switching:
+            return problems.SWITCHOVER
+        # A checkpoint that cannot close an output epoch would not cover all that the secondary VM vouches for.
+        if self._output.table is None or self._output.depth < machine.policy.arenas:
+            return problems.NO_OUTPUT
+        if machine.state is not PrimaryState.PROTECTED:
+            return problems.NOT_PROTECTED
+        return None if self._peer_supports_colo else problems.old_protocol(self._control.version or 0)
+
+    def _check_oldest_frame(self, now: int) -> None:
+        """Request a checkpoint if a frame is late, and set `deadline` to when one can next be late."""
+        self.deadline = None
+        if self._mirror is None or not self._policy.active:
+            return
+        self.deadline, oldest = now + self._interval_ns, self._mirror.oldest
+        if oldest is None or oldest.output_epoch <= self._closed:
+            return
+        if now < (late_at := self._policy.late_at(oldest.since)):
+            self.deadline = min(self.deadline, late_at)
+        else:
+            self._handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
+
+    def _check_dirty_pages(self, now: int) -> None:
+        """Once per interval, check that an epoch stays small. A quiet guest's burst could otherwise exceed the
+        secondary's receive buffer, or block output beyond --max-output-delay.
+        """
+        if self._policy.active and now >= self._next_count_ns and self._machine.state is PrimaryState.PROTECTED:
+            self._next_count_ns = now + self._interval_ns
+            if self._count_dirty() > MAX_FILL * self._machine.policy.arena_pages:
+                self._handle(e.CheckpointRequested(Trigger.MEMORY_FULL))
+
+    def _restart_mirror(self, now: int) -> None:
+        self.close()
+        self._attempt, self._next_request_ns = self._policy.attempt, now
+        if not self._attempt:
+            return
+        try:
+            records = self._output.open_mirror()
+        except (CheckpointdError, OSError) as error:
+            self._policy.fail(problems.mirror_failed(str(error)), now)
+            return
+        session = self._peer.session
+        connect = partial(self._connect, self._control, session.number, session.term)
+        self._mirror = MirrorThread(records, connect, self._output.release_frames, self._clock)
+        self._counted = Releases()
+
+    def _count_releases(self) -> None:
+        if self._mirror is not None and (totals := self._mirror.releases) is not self._counted:
+            self._policy.released(totals.since(self._counted))
+            self._counted = totals
+
+    def _record_change(self) -> None:
+        before, policy = self._recorded, self._policy
+        shown = before.reason, before.fallbacks, before.vm_lost_ns is not None
+        if (policy.reason, policy.fallbacks, policy.vm_lost) == shown:
+            return
+        self._recorded = status = self.status()
+        for event in history.events(before, status):
+            self._record(event)
+        if status.fallbacks > before.fallbacks:
+            retry = format_duration(round(status.retry_in_ns or 0, -9))
+            log.warning("Protection continues in Remus mode, and COLO is retried in %s. %s", retry, status.reason)
+        elif status.reason != before.reason:
+            log.info("The mode in effect is %s. %s", status.mode, status.reason or "The secondary VM is running.")

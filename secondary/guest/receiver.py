@@ -1,0 +1,348 @@
+"""Moves one guest's epochs into its replica: from frames to complete parts, acks and commits."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from checkpointd.native import DigestKey
+from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
+from checkpointd.util.jobs import ignore_result
+from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.problems import context_rejected, sentence
+from checkpointd.secondary.receive.assembler import EpochAssembler
+from checkpointd.secondary.receive.content import Part
+from checkpointd.secondary.receive.decompressor import DeltaBaseError
+from checkpointd.secondary.replica import NoSpaceError
+from checkpointd.util import failpoints
+from checkpointd.util.errors import UnsupportedGuestError
+from checkpointd.util.problem import Problem
+from checkpointd.wire import messages
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from checkpointd.daemon.metrics import ReplicaMetrics
+    from checkpointd.util.jobs import JobThread
+    from checkpointd.secondary.machine import SecondaryMachine
+    from checkpointd.secondary.receive.budget import Budget
+    from checkpointd.secondary.guest.worker import ReplicaWorker
+    from checkpointd.util.domain_info import EndReason
+    from checkpointd.util.errors import CheckpointdError
+    from checkpointd.wire.frames import BytesLike, Header
+
+
+# Frames queued for the replica thread. With one, that thread would wait for the busy server thread after each frame.
+# Without a limit, frames of a discarded part would stay in memory while the replica thread is busy (invariant 6).
+PREFETCH_DEPTH = 4
+# The errors of ReplicaWorker.admit().
+_NOT_ADMITTED = (NoSpaceError, DeltaBaseError, JournalFullError, TooLargeError, DiskError, UnsupportedGuestError)
+
+
+class Prefetcher:
+    """Has the replica thread prepare frames for the commit while the rest of their part is still arriving."""
+
+    def __init__(
+        self, jobs: JobThread, work: Callable[[int, Any], None], next_frame: Callable[[], tuple[int, Any] | None]
+    ) -> None:
+        """`work` is called on the thread of `jobs` with each epoch and content that `next_frame` returns."""
+        self._jobs = jobs
+        self._work = work
+        self._next_frame = next_frame
+        self._queued = 0
+
+    def fill(self) -> None:
+        """Queue frames up to PREFETCH_DEPTH. Call this on the server thread after each received frame."""
+        while self._queued < PREFETCH_DEPTH and (frame := self._next_frame()):
+            self._queued += 1
+            self._jobs.submit(partial(self._work, *frame), self._on_done)
+
+    def _on_done(self, _: None) -> None:
+        self._queued -= 1
+        self.fill()
+
+
+class BlockedPart(NamedTuple):
+    """A complete part for which there is no space."""
+
+    session: int
+    part: Part
+    error: CheckpointdError
+
+
+class EpochReceiver:
+    """Admits complete parts to the replica, and commits the epochs that the state machine has acked.
+
+    Runs on the server thread. All access to the replica is a job on the replica thread.
+
+    The receiver owns each complete part and releases its memory: for a pre-copy part after its admission, for a final
+    part after its commit, and for any part when it is aborted or rejected.
+    """
+
+    def __init__(
+        self,
+        machine: SecondaryMachine,
+        worker: ReplicaWorker,
+        jobs: JobThread,
+        budget: Budget,
+        metrics: ReplicaMetrics,
+        *,
+        handle: Callable[[ev.SecondaryEvent], None],
+        send: Callable[[messages.FromSecondary], None],
+        alarm: Callable[[Problem], None],
+    ) -> None:
+        """`jobs` is the replica thread. `handle` passes an event to the state machine. `send` goes to the primary."""
+        self.assembler: EpochAssembler | None = None  # of the session
+        self.has_pages = False  # there is a full or partial replica; set before its first part is admitted
+        self._machine = machine
+        self._worker = worker
+        self._jobs = jobs
+        self._budget = budget
+        self._metrics = metrics
+        self._handle = handle
+        self._send = send
+        self._alarm = alarm
+        self._prefetch: Prefetcher | None = None  # of the session
+        self._discarded = 0  # the last value of assembler.discarded that the state machine has received
+        self._prepared = False  # the restorer was asked to prepare a failover
+        self._final: dict[int, Part] = {}  # admitted final parts by epoch, until commit()
+        # Waits for a disk sync if the journal is full. Otherwise it waits for the primary's next message, because the
+        # replica may be dropped only while the primary is alive.
+        self._blocked: BlockedPart | None = None
+
+    # ------------------------------------------------------------ from the driver
+
+    def start_session(self, hello: messages.Hello) -> None:
+        """Discard the previous session's frames, and create the assembler for the new one."""
+        self._discard()
+        self.assembler = EpochAssembler(
+            hello.info,
+            DigestKey(hello.digest_seed),
+            self._budget,
+            first_epoch=hello.first_epoch,
+            urgent=lambda: self._machine.committed is not None,
+        )
+        self._prefetch = Prefetcher(
+            self._jobs,
+            lambda epoch, content: self._worker.prefetch(hello.session, epoch, content),
+            self.assembler.next_to_prefetch,
+        )
+        self._discarded = 0
+
+    def frame(self, header: Header, payload: BytesLike) -> None:
+        """Process a frame of the current session and term. Raises FrameError."""
+        if not self._machine.accepts_epochs or self.assembler is None or self._prefetch is None:
+            return
+        failpoints.point("secondary.frame")
+        self._metrics.received(len(payload))
+        result = self.assembler.frame(header, payload)
+        if self.assembler.discarded != self._discarded:
+            # The machine must receive this before a part of the higher epoch is acked.
+            self._discarded = self.assembler.discarded
+            self._release_parts()
+            self._handle(ev.EpochAborted())
+            self._metrics.discarded()
+        if isinstance(result, Part):
+            failpoints.point("secondary.part-complete")
+            self._admit(result)
+        else:
+            self._reply(result)
+            self._prefetch.fill()
+
+    def query(self, epoch: int, part: int) -> None:
+        """Answer the primary's QUERY with the missing frames of a part."""
+        if not self._machine.accepts_epochs or self.assembler is None:
+            return
+        self._reply(self.assembler.query(epoch, part))
+        session = self._machine.session.number
+        if self.assembler.is_stuck and session is not None:
+            used = f"{self._budget.used} of {self._budget.limit}"
+            self._handle(ev.OutOfSpace(session, f"{used} bytes of --receive-buffer have been in use for seconds"))
+
+    def on_primary_alive(self) -> None:
+        """Drop the replica in favour of a blocked part, because the primary is alive and will complete its sync."""
+        if self._blocked is None or self.waits_for_sync:
+            return
+        session, part, error = self._blocked
+        self._blocked = None
+        if self._awaits(session, part):
+            self._handle(ev.OutOfSpace(session, str(error)))
+        if self._awaits(session, part) and self._machine.state is SecondaryState.SYNCING:
+            self._admit(part)  # now directly into the image
+        else:
+            self._reject(session, part, error)
+
+    @property
+    def waits_for_sync(self) -> bool:
+        """Whether a part cannot be acked until there is space in the disk journal."""
+        return self._blocked is not None and isinstance(self._blocked.error, JournalFullError)
+
+    def on_disks_synced(self) -> None:
+        """Admit the part that waits for space in the disk journal, if any."""
+        if self._blocked is None or not self.waits_for_sync:
+            return
+        session, part, _ = self._blocked
+        self._blocked = None
+        if self._awaits(session, part):
+            self._admit(part)
+        else:
+            part.memory.release()
+
+    def tick(self) -> None:
+        if self._machine.accepts_epochs and self.assembler:
+            self._reply(self.assembler.tick())
+
+    def yield_memory(self) -> None:
+        """Drop an unreachable primary's partial part if other guests wait for its memory."""
+        if self.assembler:
+            self.assembler.yield_memory()
+
+    def suspend(self) -> None:
+        """Drop the part that is arriving, because the session is suspended until its next HELLO."""
+        self._release_blocked()
+        if self.assembler:
+            self.assembler.restart_part()
+
+    def acked(self, epoch: int, part: int, *, final: bool) -> None:
+        if self.assembler:
+            self.assembler.acked(epoch, part, final=final)
+
+    def commit(self, epoch: int) -> None:
+        """Commit an acked epoch, and report the result to the state machine."""
+        part = self._final.pop(epoch)
+        self._metrics.lag(len(self._machine.pending))
+        self._jobs.submit(lambda: self._worker.commit(part), lambda event: self._committed(part, event))
+
+    def commit_acked(self) -> None:
+        """Commit the epochs whose Commit instruction an internal error has prevented."""
+        for epoch in self._machine.pending:
+            if part := self._final.pop(epoch, None):
+                self._jobs.submit(partial(self._worker.commit, part), ignore_result)
+
+    def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
+        """Drop the replica. For the arguments, see ev.DropReplica."""
+        if not keep_pages:
+            self.reset()
+        self._prepared = False
+        self._jobs.submit(lambda: self._worker.drop(keep_pages=keep_pages, ended=ended), ignore_result)
+
+    def reset(self) -> None:
+        """Discard everything received, because the replica was promoted or dropped, or the driver is closing."""
+        self._discard()
+        self.has_pages = self._prepared = False
+
+    # ------------------------------------------------------------ complete parts
+
+    def _admit(self, part: Part) -> None:
+        session = self._machine.session.number
+        assert session is not None, "frames belong to a session"
+        self.has_pages = True  # early, because a new session may start before the job is done
+
+        def admit() -> CheckpointdError | None:
+            try:
+                self._worker.admit(part)
+            except _NOT_ADMITTED as error:
+                return error
+            return None
+
+        self._jobs.submit(admit, lambda error: self._admitted(session, part, error))
+
+    def _admitted(self, session: int, part: Part, error: CheckpointdError | None) -> None:
+        awaited = self._awaits(session, part)
+        if error is not None and awaited and self._may_wait(part, error):
+            self._blocked = BlockedPart(session, part, error)
+        elif isinstance(error, DiskError) and awaited:
+            part.memory.release()
+            self._handle(ev.ReplicaDamaged(Problem("disk-write-failed", str(error))))
+        elif isinstance(error, UnsupportedGuestError) and awaited:
+            part.memory.release()
+            # The request for a resync makes the primary unblock its output. Its next session is refused.
+            self._handle(ev.ReplicaDamaged(context_rejected(str(error))))
+        elif error is not None:
+            self._reject(session, part, error)
+        elif not awaited:
+            # The primary has aborted the epoch. A commit would mix it with parts of the next one.
+            part.memory.release()
+        else:
+            if part.final:
+                # A duplicate: the state machine deferred the part during a fence, and the session was then suspended.
+                if before := self._final.pop(part.epoch, None):
+                    before.memory.release()
+                self._final[part.epoch] = part
+            else:
+                part.memory.release()
+            self._handle(ev.PartComplete(session, part.epoch, part.number, part.final))
+
+    def _may_wait(self, part: Part, error: CheckpointdError) -> bool:
+        """Return whether this part will fit after a disk sync, or once the replica is dropped."""
+        # The memory of a final part is reserved already. Only its writes to disks may be too large.
+        too_large = isinstance(error, TooLargeError) or (isinstance(error, NoSpaceError) and not part.final)
+        return isinstance(error, JournalFullError) or (too_large and self._machine.state is SecondaryState.STANDBY)
+
+    def _awaits(self, session: int, part: Part) -> bool:
+        """Return whether this part is still the current one, and the session's frames are accepted."""
+        return self._machine.accepts_epochs and self._assembler_of(session, part) is not None
+
+    def _assembler_of(self, session: int, part: Part) -> EpochAssembler | None:
+        """Return the session's assembler if this part is still its current one."""
+        assembler = self.assembler if session == self._machine.session.number else None
+        return assembler if assembler and assembler.current == (part.epoch, part.number) else None
+
+    def _reject(self, session: int, part: Part, error: CheckpointdError) -> None:
+        """Drop a part that cannot be admitted. The primary receives no ack, sends QUERY, and resends the part."""
+        part.memory.release()
+        if assembler := self._assembler_of(session, part):
+            assembler.restart_part()
+        if not isinstance(error, DeltaBaseError):
+            self._alarm(
+                Problem(
+                    "part-rejected",
+                    f"A part of epoch {part.epoch} was rejected, and the primary will resend it. {error}",
+                )
+            )
+            return
+        # The part has to be resent uncompressed. The replica may be corrupt, which the audit would detect.
+        text = (
+            f"Cannot decompress epoch {part.epoch}: {sentence(error)} Requesting it again. If this recurs, report it "
+            "as a bug, with the output of `checkpointd diagnose`."
+        )
+        self._alarm(Problem("delta-base-mismatch", text))
+        self._metrics.delta_rejected()
+        if self._awaits(session, part):
+            self._reply(messages.Missing(part.epoch, part.number, messages.EVERYTHING))
+
+    def _committed(self, part: Part, event: ev.CommitDone | ev.CommitFailed) -> None:
+        part.memory.release()
+        if isinstance(event, ev.CommitDone):
+            self._metrics.committed(event.commit_ns)
+            self._metrics.audited(event.audited, len(event.mismatches))
+        self._handle(event)
+        self._metrics.lag(len(self._machine.pending))
+        if not self._prepared and self._machine.state is SecondaryState.STANDBY:
+            self._prepared = True
+            self._jobs.submit(self._worker.prepare, ignore_result)
+
+    def _reply(self, message: messages.Missing | messages.Ack | None) -> None:
+        if message is not None:
+            self._send(message)
+
+    # ------------------------------------------------------------ memory
+
+    def _discard(self) -> None:
+        self._release_parts()
+        if self.assembler:
+            self.assembler.discard()
+            self.assembler = None
+
+    def _release_parts(self) -> None:
+        """Release the memory of complete parts that will not be acked."""
+        for part in self._final.values():
+            part.memory.release()
+        self._final.clear()
+        self._release_blocked()
+
+    def _release_blocked(self) -> None:
+        if self._blocked is not None:
+            self._blocked.part.memory.release()
+            self._blocked = None

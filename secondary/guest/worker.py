@@ -1,0 +1,591 @@
+"""The jobs of one guest's replica thread, the only thread that may access the replica.
+
+ReplicaWorker owns the memory replica, the restorer that starts a guest from it, and the session's digest key. It
+advances the guest's disks (secondary/disk/) in step with the memory. It closes a secondary VM before the replica or
+the disks, on which that depends. Other threads may call only the methods under "thread-safe".
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.failover_log import booted_meanwhile
+from checkpointd.ha.ownership import FailoverPhase, Side
+from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
+from checkpointd.native import DIGEST_SIZE, DigestKey
+from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
+from checkpointd.secondary.machine.events import (
+    CommitDone,
+    CommitFailed,
+    ContextRejected,
+    DisksUnusable,
+    GuestStarted,
+    RelinquishDone,
+    SecondaryVmEnded,
+    StartFailed,
+)
+from checkpointd.secondary.machine.problems import sentence, vm_lost_in_promotion
+from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES
+from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
+from checkpointd.secondary.replica.manifest import ImageManifest
+from checkpointd.secondary.replica.replica import Replica
+from checkpointd.util import failpoints
+from checkpointd.util.clock import MONOTONIC
+from checkpointd.util.errors import (
+    CheckpointdError,
+    SplitBrainError,
+    StateError,
+    UnsupportedGuestError,
+    VolumeSizeError,
+)
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import ContentRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+
+    from checkpointd.devices.block.journal_superblock import EpochId
+    from checkpointd.devices.block.tracking.write_evidence import ContentReport
+    from checkpointd.daemon.status import WarmDomainStatus
+    from checkpointd.ha.failover_log import FailoverLog
+    from checkpointd.ha.ownership import FailoverRecord, Ownership
+    from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
+    from checkpointd.secondary.disk.replica import GuestDisks
+    from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
+    from checkpointd.secondary.receive.budget import Budget
+    from checkpointd.secondary.receive.content import CompressedPages, Part
+    from checkpointd.secondary.replica.export import ImageExporter
+    from checkpointd.wire.frames import BytesLike
+    from checkpointd.wire.messages import Hello
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class GuestDescription:
+    """A session's description of its guest. A domain is built from the description that came with its epoch."""
+
+    info: DomainInfo
+    static_records: bytes
+
+
+class ReplicaWorker:
+    """Owns one guest's replica, and starts the guest from it in a failover."""
+
+    def __init__(
+        self,
+        budget: Budget,
+        restorer: Restorer,
+        failover_log: FailoverLog,
+        uuid: str,
+        disks: GuestDisks,
+        overwrite_check: OverwriteCheck,
+        *,
+        replica_dir: Path | None,
+        exporter: ImageExporter | None,
+        clock: Callable[[], int] = MONOTONIC,
+    ) -> None:
+        self.disks = disks
+        self._overwrite_check = overwrite_check
+        self.budget = budget
+        self._restorer = restorer
+        self._failover_log = failover_log
+        self._uuid = uuid
+        self._replica_dir = replica_dir
+        self._exporter = exporter
+        self._clock = clock
+        self._described: GuestDescription | None = None  # of the current session
+        self._session = 0
+        self._key: DigestKey | None = None  # the session's
+        self._committed: GuestDescription | None = None  # of the replica's epoch
+        self._replica: Replica | None = None  # created for the first part
+        self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
+        self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
+        self._intact = True  # no commit or audit of the replica has failed
+        self.nbytes = 0  # size of the image at the last commit; readable from any thread
+
+    # ------------------------------------------------------------ thread-safe
+
+    def warm(self) -> WarmDomainStatus | None:
+        """Return the status of the prepared domain."""
+        return self._restorer.status()
+
+    @property
+    def in_memory(self) -> bool:
+        """Whether replicas are kept in memory, not on disk."""
+        return self._replica_dir is None
+
+    def check_can_restore(self, info: DomainInfo) -> Problem | None:
+        """Check that this host could start the guest. May block on file systems."""
+        problem = self._restorer.check_can_restore(info, self.nbytes if self.in_memory else 0)
+        return problem or self.disks.check_directory() or self._check_manifest_space(info)
+
+    def unverified(self, info: DomainInfo) -> list[str]:
+        """List the requirements of a failover that cannot be tested in advance."""
+        return self._restorer.unverified(info)
+
+    def _check_manifest_space(self, info: DomainInfo) -> Problem | None:
+        directory = self._replica_dir
+        if directory is None:
+            return None
+        try:
+            free = shutil.disk_usage(directory).free
+        except OSError as error:
+            return Problem(
+                "replica-dir-unusable",
+                f"Cannot access the replica directory {directory}: {error.strerror}.",
+                "Check that it exists, is mounted, and is accessible to the secondary.",
+            )
+        if free < ImageManifest.max_bytes(info.nr_pfns):
+            text = f"{directory} is full. A crash of the secondary during a failover would lose the replica."
+            return Problem("replica-dir-full", text, "Free some space there.")
+        return None
+
+    def problem(self) -> Problem | None:
+        """Return why a promotion of the complete replica is likely to fail."""
+        disks = self.disks
+        fault = disks.volume_problem or disks.sync_problem or next(iter([*disks.unreadable.values()]), None)
+        return self._restorer.problem() or fault
+
+    # ------------------------------------------------------------ on the replica thread
+
+    def start_session(self, hello: Hello, address: str) -> DisksUnusable | ContextRejected | ContentRequest | None:
+        """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
+        its description from its first commit.
+        """
+        self._session, self._memory_lost = hello.session, None
+        self._described = GuestDescription(hello.info, hello.static_records)
+        if self._committed not in (None, self._described):
+            self._restorer.discard()  # now, because this is slow and must not delay the first commit
+        # Not shared with the server thread, which has a key object for frames.
+        self._key = DigestKey(hello.digest_seed)
+        if self._replica is not None:
+            self._replica.discard_overlay()
+            self._replica.max_pages = hello.info.max_pages
+            if self._replica.nr_pfns != hello.info.nr_pfns:
+                self._restorer.discard()
+                self._close_replica(remove=True)
+        return self.open_disks(hello, address, {})
+
+    def open_disks(
+        self, hello: Hello, address: str, content: Mapping[str, ContentReport]
+    ) -> DisksUnusable | ContextRejected | ContentRequest | None:
+        """Open the disks for the session, if its primary may overwrite them. If this returns a request, call it again
+        with the `content` of the primary's reply.
+        """
+        self.disks.refuse()
+        try:
+            if extents := self._overwrite_check.begin(hello, address, self.disks, content):
+                return ContentRequest(extents)
+        except (CheckpointdError, OSError) as error:
+            code = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
+            return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
+        try:
+            self._restorer.start_context_check(hello.info, hello.static_records)  # now, to overlap the pre-copy
+        except UnsupportedGuestError as error:
+            return ContextRejected(hello.session, str(error))
+        return None
+
+    def sync(self) -> Problem | None:
+        """See Image.sync()."""
+        return self._replica.sync() if self._replica is not None else None
+
+    def prefetch(self, session: int, epoch: int, content: BytesLike | CompressedPages) -> None:
+        """Prepare one frame for its commit. Does not create the replica, because the part may never complete."""
+        if self._replica is not None and self._key is not None and session == self._session:
+            self._replica.prefetch(epoch, content, self._key)
+
+    def admit(self, part: Part) -> None:
+        """Decompress a complete part, and admit it to the disks and the replica. Raises DeltaBaseError, and
+        UnsupportedGuestError if this host could never start the guest. After NoSpaceError or an error of
+        GuestDisks.admit(), the same part may be admitted again.
+        """
+        assert self._key is not None, "a session has started"
+        if part.final:
+            self._restorer.check_context(part[CONTEXT])
+        replica = self._ensure_replica()
+        self.disks.admit(
+            part.epoch,
+            part[WRITES],
+            part[UNCHANGED],
+            part[PROGRESS],
+            part[RESYNC],
+            final=part.final,
+            no_replica=replica.epoch is None,
+        )
+        replica.decompress(part, self._key)
+        replica.admit(part)
+
+    def commit(self, part: Part) -> CommitDone | CommitFailed:
+        """Commit an admitted final part, and return the result as an event."""
+        replica, key = self._replica, self._key
+        started = self._clock()
+        intact, self._intact = self._intact, replica is None
+        try:
+            if replica is None or key is None:
+                return CommitFailed(part.epoch, "the replica is gone")
+            failpoints.point("secondary.before-commit")
+            audited, mismatches = replica.commit(part, key, lambda: self.disks.commit(part.epoch))
+            if not mismatches:
+                self._intact = intact
+                self._describe(self._described)
+                self._restorer.committed(replica)
+            failpoints.point("secondary.after-commit")
+        except (CheckpointdError, OSError) as error:
+            return CommitFailed(part.epoch, str(error))
+        self.nbytes = replica.size
+        return CommitDone(part.epoch, audited, mismatches, self._clock() - started)
+
+    @property
+    def intact_epoch(self) -> int | None:
+        """The epoch of a complete replica whose commits and audits have all succeeded; otherwise None."""
+        replica = self._replica
+        return replica.epoch if replica is not None and replica.is_complete and self._intact else None
+
+    def _describe(self, description: GuestDescription | None) -> None:
+        """Record the description of the replica's epoch, and pass it to the restorer."""
+        if description is not None and description != self._committed:
+            self._committed = description
+            self._restorer.set_guest(description.info, description.static_records)
+
+    def prepare(self) -> None:
+        """Have the restorer prepare a domain, which shortens a failover. An error is only logged."""
+        if self._replica is None or self._committed is None:
+            return
+        try:
+            self._restorer.prepare(self._committed.info, self._replica)
+        except (CheckpointdError, OSError) as error:
+            log.warning(
+                "%s: Cannot prepare a domain in advance, so a failover will be slower: %s. Protection continues. Run "
+                "`checkpointd check` on the primary to test whether a failover would work.",
+                self._uuid,
+                str(error).rstrip("."),
+            )
+
+    def open_vm(self) -> VmInstance:
+        """Create a secondary VM in place of the warm domain. Its first rollback builds it. The previous VM must be
+        closed. Raises CheckpointdError and OSError.
+        """
+        if self._replica is None or self._committed is None:
+            raise StateError("the replica is gone")
+        with ExitStack() as undo:
+            overlay = self.disks.overlay()
+            if overlay is not None:
+                undo.callback(overlay.close)
+            vm = self._restorer.secondary_vm(self._committed.info, overlay)
+            undo.pop_all()
+        self._vm = VmInstance(self._uuid, vm, overlay, self._replica)
+        return self._vm
+
+    def _require_vm(self) -> VmInstance:
+        if self._vm is None:
+            raise VmEndedError("it has been destroyed")
+        return self._vm
+
+    def _close_vm(self) -> None:
+        if self._vm is not None:
+            self._vm.close()
+            self._vm = None
+
+    def digests(self, first: int, count: int) -> bytes:
+        """See Image.digests()."""
+        assert self._key is not None, "a session has started"
+        try:
+            return self._ensure_replica().digests(self._key, first, count)
+        except NoSpaceError as error:
+            log.warning(
+                "%s: Cannot compare the replica's pages, so the primary sends every page. %s", self._uuid, error
+            )
+            # No page has this digest (each half of a digest is below 2^61 - 1), so the engine sends every page and
+            # every hole. Zeros would mean that the image is empty, but an earlier process may have left one.
+            return b"\xff" * (DIGEST_SIZE * count)
+
+    def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
+        """Drop the replica. For the arguments, see events.DropReplica."""
+        self._close_vm()
+        if keep_pages:
+            if self._replica is not None:
+                self._restorer.discard()
+                self._replica.invalidate_epoch()
+            return
+        problem = self.close_disks(ended)  # first, because the engine may be waiting for this
+        if problem and ended is None:  # otherwise FlushDisks retries it
+            log.error(
+                "%s: Cannot flush the disks of the dropped replica, so the volumes here may be outdated. %s",
+                self._uuid,
+                problem,
+            )
+        self._restorer.cancel_context_check()
+        self._export()
+        self._restorer.purge(self._uuid)
+        self._close_replica(remove=True)
+
+    def close_disks(self, ended: EndReason | None = None) -> Problem | None:
+        """Flush and close the disks of a dropped replica. After a problem, this may be called again."""
+        try:
+            final = self.disks.end(ended)
+        except StateError as error:
+            self._overwrite_check.end()
+            return Problem("disk-flush-failed", str(error))
+        self._overwrite_check.end(final=final)
+        return None
+
+    def flush_disks(self, *, merged: bool = False) -> Problem | None:
+        """Sync every committed write to the volumes, before a failover stores its term. `merged`: they include those of
+        the secondary VM.
+        """
+        try:
+            self.disks.sync_for_failover(self._replica.epoch if self._replica else None, merged=merged)
+            self.disks.start_change_logs()
+        except StateError as error:
+            return Problem("disk-flush-failed", str(error))
+        return None
+
+    def flush_vm_disks(self) -> Problem | SecondaryVmEnded | None:
+        """Like flush_disks(), but first stop the secondary VM and merge its disk overlay, even if the VM has ended.
+        Returns SecondaryVmEnded if it has ended and left no overlay.
+        """
+        try:
+            try:
+                self._require_vm().merge(self.disks.merge)
+            except VmEndedError as error:
+                if (overlay := self.disks.vouched) is None:
+                    return SecondaryVmEnded(str(error))
+                self._close_vm()  # which ends the writes that were in flight
+                self.disks.merge(overlay)
+        except CheckpointdError as error:
+            return Problem("disk-flush-failed", f"Cannot write the secondary VM's changes to the volumes. {error}")
+        return self.flush_disks(merged=True)
+
+    def start(self, term: int, *, paused: bool, secondary_vm: bool = False) -> GuestStarted | StartFailed:
+        """Start the guest in the failover's `term`: from the replica, or by promoting the `secondary_vm`."""
+        self._restorer.cancel_context_check()  # of a session that has not completed an epoch
+        try:
+            if self._replica is None or self._committed is None:
+                return StartFailed("the replica is gone", self._clock())
+            info = self._committed.info.in_term(term)
+            if self._failover_log.records.load(self._uuid).has_booted_since(term):
+                self._close_vm()
+                self._close_replica(remove=True)
+                self._memory_lost = booted_meanwhile(info.name)
+                return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
+            if secondary_vm:
+                started = self._promote_vm(info, paused=paused)
+            else:
+                started = self._start_checkpoint(info, self._replica, paused=paused)
+        except VmEndedError as error:
+            return self._boot(info, str(error), paused=paused)
+        except (CheckpointdError, OSError) as error:
+            return StartFailed(str(error), self._clock())
+        except Exception as error:
+            # A bug must not end the daemon, which has the only copy of the guest.
+            log.exception(
+                "%s: Unexpected error while starting the guest. The start is retried; do not stop the secondary. "
+                "Report this as a bug, with the output of `checkpointd diagnose`.",
+                self._uuid,
+            )
+            return StartFailed(repr(error), self._clock())
+        self._close_replica(remove=True)  # the guest has a separate reference to the memory
+        return GuestStarted(started.domid)
+
+    def _start_checkpoint(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+        self._close_vm()
+        disks = self.disks.sync_for_failover(replica.epoch)
+        self._write_manifest(disks)  # before the export, which may take minutes
+        self._export()
+        self.disks.hand_over()
+        failpoints.point("secondary.before-start")
+        started = self._restorer.start(info, replica, paused=paused)
+        failpoints.point("secondary.after-start")
+        return started
+
+    def _promote_vm(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+        """Write no manifest: a later process would start the image, which is older than released output."""
+        self.disks.hand_over()
+        failpoints.point("secondary.before-start")
+        started = self._require_vm().promote(info, paused=paused)
+        failpoints.point("secondary.after-start")
+        self._export()  # the VM has its own memory, so it need not wait for this
+        return started
+
+    def _boot(self, info: DomainInfo, cause: str, *, paused: bool) -> GuestStarted | StartFailed:
+        """Boot the guest from the disks of a secondary VM that has ended for this `cause`. There is only one attempt,
+        because an operator or the agent may boot the guest after a failure.
+        """
+        try:
+            self._close_vm()
+            self._restorer.purge(self._uuid)  # the warm domain has replaced the VM
+            self._close_replica(remove=True)  # its epoch is older than the volumes
+            stored = self._failover_log.records.load(self._uuid).cluster
+            # After a swap the agent decides: it relinquishes the guest if the former owner still has its memory.
+            if not paused and (stored is None or stored.record.cause is Cause.FORCED):
+                log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
+                if stored:  # the start gate refuses a guest that can still be relinquished
+                    self._failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
+                failpoints.point("secondary.before-boot")
+                return GuestStarted(self._restorer.boot(info), booted=True)
+        except (CheckpointdError, OSError) as error:
+            cause = f"{sentence(cause)} Booting the guest has failed: {error}"
+        except Exception:  # noqa: BLE001 - logged
+            log_bug(self._uuid)
+        self._memory_lost = vm_lost_in_promotion(cause)
+        return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
+
+    def resume(self, *, paused: bool) -> GuestStarted | StartFailed:
+        """Complete an interrupted failover, if the last acked epoch is certain to be intact."""
+        try:
+            record = self._failover_log.load(self._uuid)
+            if record is None:
+                text = "the failover record has been removed. Restart the secondary."
+                return StartFailed(text, self._clock())
+            try:
+                domid = self._restorer.resume(record)
+            except NoCompleteCheckpointError as error:
+                if self._memory_lost:
+                    return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
+                if record.phase is FailoverPhase.FINISHED or not self._load_image(record):
+                    raise
+                log.error(
+                    "%s: Rebuilding the guest from its image on disk: %s. The failover continues automatically.",
+                    self._uuid,
+                    str(error).rstrip("."),
+                )
+            else:
+                self._remove_image()
+                return GuestStarted(domid)
+        except (CheckpointdError, OSError) as error:
+            return StartFailed(str(error), self._clock())
+        except Exception as error:  # a bug must not end the protection of the other guests
+            log.exception(
+                "%s: Unexpected error while resuming the failover. It is retried; do not stop the secondary. Report "
+                "this as a bug, with the output of `checkpointd diagnose`.",
+                self._uuid,
+            )
+            return StartFailed(repr(error), self._clock())
+        return self.start(record.term, paused=paused)
+
+    def relinquish(self, term: int, epoch: int) -> RelinquishDone:
+        """Undo the promotion that has followed the handover of `epoch` in `term`, unless the guest may have run
+        here.
+        """
+
+        def is_undoable(record: Ownership) -> bool:
+            failover = record.failover if record.never_ran else None
+            return failover is not None and failover.handover and (failover.term, failover.epoch) == (term + 1, epoch)
+
+        records = self._failover_log.records
+        try:
+            failpoints.point("secondary.before-relinquish")
+            if is_undoable(records.load(self._uuid)):  # otherwise the guest may have run, or the term was not stored
+                self._restorer.purge(self._uuid)  # first: without the record, its domain would count as the guest
+            record = records.update(self._uuid, lambda old: old.relinquished() if is_undoable(old) else old)
+            failpoints.point("secondary.after-relinquish")
+        except (CheckpointdError, OSError) as error:
+            unsynced = False
+            with suppress(StateError):  # a write can fail after it has replaced the record
+                unsynced = records.load(self._uuid).owner is Side.PEER
+            retried = "that is retried" if unsynced else "its start is retried here"
+            log.error("%s: Cannot return the guest to its primary, so %s. %s", self._uuid, retried, error)
+            return RelinquishDone(False, self._clock(), unsynced)
+        return RelinquishDone(record.owner is Side.PEER, self._clock())
+
+    def _remove_image(self) -> None:
+        """Remove the image, because the guest runs and must never be built from an older epoch."""
+        self._close_replica(remove=True)
+        if self._replica_dir is not None:
+            ImageFiles(self._replica_dir, self._uuid).remove()
+
+    def _write_manifest(self, disks: EpochId | None) -> None:
+        """Write the manifest of an image file, in case this process dies during the promotion."""
+        replica, description = self._replica, self._committed
+        if replica is None or replica.files is None or description is None or replica.epoch is None:
+            return
+        manifest = ImageManifest(
+            description.info,
+            description.static_records,
+            replica.epoch,
+            replica.context,
+            replica.devices,
+            bytes(replica.populated),
+            disks,
+        )
+        try:
+            manifest.write(replica.files.manifest)
+        except OSError as error:
+            log.error(
+                "%s: Cannot write the image's manifest, so a crash now would lose it: %s. Do not stop the secondary "
+                "during the failover. Check the free space of its replica directory.",
+                self._uuid,
+                error,
+            )
+
+    def _load_image(self, record: FailoverRecord) -> bool:
+        """Load an earlier process's image file as the replica. Return whether there is one of the failover's epoch."""
+        if self._replica is None and self._replica_dir is not None:
+            files = ImageFiles(self._replica_dir, record.uuid)
+            manifest = ImageManifest.read(files.manifest)
+            if manifest is None or manifest.epoch != record.epoch or manifest.info.uuid != record.uuid:
+                return False
+            if not files.image.exists() or files.image.stat().st_size != manifest.info.nr_pfns * PAGE_SIZE:
+                return False
+            self._described = GuestDescription(manifest.info, manifest.static_records)
+            self.disks.reopen_for_failover(manifest.info, manifest.epoch, manifest.disks)
+            self._describe(self._described)
+            self._ensure_replica().adopt(manifest.epoch, manifest.context, manifest.devices, manifest.populated)
+        return self._replica is not None
+
+    def close(self) -> None:
+        """Close the replica and the disks at the exit of the process, or after an internal error."""
+        with ExitStack() as stack:  # the volumes are opened exclusively, so they are closed after any error
+            stack.callback(self.disks.close)
+            stack.callback(self._flush_before_close)
+            self._close_vm()
+            self._restorer.cancel_context_check()
+            if self._replica is not None:
+                self._export()
+            self._restorer.discard()
+            self._close_replica(remove=False)
+
+    def _flush_before_close(self) -> None:
+        if problem := self.close_disks():
+            log.error(
+                "%s: Cannot flush the guest's disks before closing them, so the volumes here may be outdated. %s",
+                self._uuid,
+                problem,
+            )
+
+    def _ensure_replica(self) -> Replica:
+        if self._replica is None:
+            assert self._described is not None, "a session has started"
+            self._replica = Replica(self._uuid, self._described.info.nr_pfns, self.budget, directory=self._replica_dir)
+            self._replica.max_pages = self._described.info.max_pages
+        return self._replica
+
+    def _export(self) -> None:
+        """Export the replica for --keep-images. An error is only logged."""
+        if self._exporter is None or self._replica is None or self._committed is None:
+            return
+        try:
+            self._exporter.export(self._uuid, self._committed.static_records, self._replica)
+        except (CheckpointdError, OSError) as error:
+            log.error(
+                "%s: Cannot export the image for --keep-images: %s. Only that copy is missing. Check the free space "
+                "and permissions of its directory.",
+                self._uuid,
+                str(error).rstrip("."),
+            )
+
+    def _close_replica(self, *, remove: bool) -> None:
+        """Close the replica. `remove`: also delete its image file."""
+        self._close_vm()
+        replica, self._replica = self._replica, None  # first: after an error, it must not be started again
+        self.nbytes, self._intact = 0, True
+        if replica is not None:
+            replica.close(remove=remove)

@@ -1,0 +1,486 @@
+"""The operator's commands, against a real etcd and fake agents that take one step whenever a command waits."""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from checkpointd.cli import main
+from checkpointd.cluster import store, summary
+from checkpointd.admin.cluster import guest_commands
+from checkpointd.cluster.etcd import put
+from checkpointd.cluster.local.pair_state import pair_state
+from checkpointd.cluster.machine import problems
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+)
+from checkpointd.cluster.rpc import RpcServer
+from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
+from checkpointd.cluster.store import frozen_key
+from checkpointd.daemon.history import StateChange
+from deploy.demos.etcd import EtcdCluster
+from checkpointd.ha.cluster_record import Cause, StoredRecord
+from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.primary.machine.problems import volume_path_changed
+from checkpointd.util import codec, selector
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import NoSuchDomainError, OwnershipError
+from checkpointd.util.problem import Problem
+from checkpointd.wire.keys import KeyStore
+from tests.support.rigs import etcd as rig
+
+WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
+NO_SPACE = Problem("no-space", "The volume group has 0 MiB free.", "Extend it.")
+
+
+class FakeAgent:
+    """Reports what a real agent would, once it has completed the record in etcd."""
+
+    def __init__(self, cluster: FakeCluster, name: str, directory: Path) -> None:
+        self.cluster, self.state_dir = cluster, directory / name
+        self.domains: list[DomainInfo] = []
+        self.record = Ownership(WEB.uuid)
+        self.refusal: Problem | None = None
+        self.colo_problem: Problem | None = None
+        self.prepared: list[bool] = []  # `overwrite` of each request
+        self.events: list[StateChange] = []
+        self.purged = False
+        self.has_volumes = True
+        keys = KeyStore(self.state_dir / "keys").own()
+        handlers: dict[str, Any] = {
+            "report": self.report,
+            "wake": lambda: None,
+            "status": lambda: {"daemons": []},
+            "history": lambda guest=None: [each for each in self.events if not guest or selector.matches(guest, each)],
+            "cached_state": lambda: cluster.state,
+            "describe_guest": self.describe_guest,
+            "prepare_standby": self.prepare_standby,
+            "check_colo": lambda info: self.colo_problem,
+            "pair_state": lambda uuid: pair_state(self.record),
+            "purge_volumes": self.purge_volumes,
+        }
+        self.server = RpcServer(handlers, keys, "127.0.0.1", 0, on_fatal=pytest.fail)  # type: ignore[arg-type]
+        self.host = Host(
+            name=name,
+            key=keys.public.decode(),
+            address="127.0.0.1",
+            agent_port=self.server.port,
+            control_port=2,
+            bulk_port=3,
+        )
+
+    def describe_guest(self, name: str) -> DomainInfo:
+        if found := selector.select(name, self.domains):
+            return found
+        raise NoSuchDomainError(name)
+
+    def prepare_standby(self, spec: object, owner: object, overwrite: bool) -> Problem | None:
+        self.prepared.append(overwrite)
+        return self.refusal
+
+    def purge_volumes(self, uuid: str) -> list[str]:
+        self.purged = True
+        return ["/dev/vg/web"]
+
+    def report(self) -> HostReport:
+        guests = {uuid: self._report_of(guest) for uuid, guest in self.cluster.state.guests.items()}
+        return HostReport(secondary_ready=True, guests=guests)
+
+    def _report_of(self, guest: Guest) -> GuestReport:
+        record, desired = guest.record, guest.spec.desired
+        stored = None if desired is Desired.UNMANAGED else StoredRecord(self.host.id, record)
+        report = GuestReport(stored=stored, has_volumes=self.has_volumes)
+        if record.owner == self.host.id and desired is not Desired.STOPPED:
+            state = EngineState.SYNCING if self.cluster.monotonic() < self.cluster.late_until else EngineState.PROTECTED
+            engine = EngineReport(state=state, term=record.term) if record.standby else None
+            return replace(report, domain=DomainState.RUNNING, engine=engine, problem=self.cluster.problem)
+        if record.standby == self.host.id:
+            return replace(report, replica=ReplicaReport(state=ReplicaState.STANDBY, term=record.term))
+        return report
+
+
+class FakeCluster:
+    """Three hosts, of which alpha runs `web`. Also the clock of a waiting command."""
+
+    def __init__(
+        self, etcd: EtcdCluster, directory: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        self.state = ClusterState()  # as the agents have last read it
+        self.problem: Problem | None = None  # while it is set, the agents report it, and take no step
+        self.late_until = 0.0  # until this time the engine's checkpoint is overdue
+        self._now, self._capsys = 0.0, capsys
+        self.agents = [FakeAgent(self, name, directory) for name in ("alpha", "beta", "gamma")]
+        self.alpha, self.beta, self.gamma = self.agents
+        self.alpha.domains.append(WEB)
+        for agent in self.agents:
+            stack.enter_context(agent.server).set_hosts(each.host for each in self.agents)
+            membership = rig.join(etcd, agent.state_dir, agent.host)
+        self.store = stack.enter_context(rig.store_of(membership))
+
+    @property
+    def web(self) -> Guest:
+        return self.store.read().guests[WEB.uuid]
+
+    def run(self, line: str) -> tuple[int, str]:
+        """Run a command on gamma. Return its exit code and its output."""
+        code = main.main([*shlex.split(line), "--state-dir", str(self.gamma.state_dir)])
+        return code, "".join(self._capsys.readouterr())
+
+    def refuses(self, line: str, code: int, text: str) -> None:
+        before = self.store.read()
+        result, output = self.run(line)
+        assert (result, text in output, "Nothing was changed" in output) == (code, True, True), output
+        assert self.store.read() == before
+
+    def monotonic(self) -> float:
+        return self._now
+
+    def sleep(self, seconds: float) -> None:
+        self._now += guest_commands.PATIENCE / 2
+        assert self._now < 100 * guest_commands.PATIENCE, "the command waits forever"
+        for uuid, guest in self.store.read().guests.items():
+            self._step(uuid, guest)
+        self.state = self.store.read()
+
+    def _step(self, uuid: str, guest: Guest) -> None:
+        spec, old = guest.spec, guest.record
+        usable = [host.id for host in self.store.read().hosts.values() if not host.drain]
+        others = sorted(set(usable) - {old.owner}, key=lambda host: host not in (spec.move_to, spec.preferred_standby))
+        seen = self.state.guests.get(uuid, guest)
+        if spec.move_to and (self.problem or spec.move_to == old.owner):
+            self.store.update_spec(uuid, spec, replace(spec, move_to=None))
+        elif self.problem or spec.desired is not Desired.RUNNING:
+            pass
+        elif old.standby is None:
+            if others:
+                self.store.swap(uuid, old, old.next(old.owner, spec.move_to or others[0], Cause.STANDBY))
+        elif old.standby not in usable or spec.move_to not in (None, old.standby) or seen.spec.options != spec.options:
+            self.store.swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
+        elif spec.move_to or old.owner not in usable:
+            self.store.swap(uuid, old, old.next(old.standby, None, Cause.SWITCHOVER))
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with rig.etcd_cluster(tmp_path_factory.mktemp("etcd")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(
+    etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Iterator[FakeCluster]:
+    rig.clear(etcd)
+    with ExitStack() as stack:
+        fake = FakeCluster(etcd, tmp_path, stack, capsys)
+        monkeypatch.setattr(guest_commands, "time", fake)
+        yield fake
+
+
+@pytest.fixture
+def protected(cluster: FakeCluster) -> FakeCluster:
+    assert cluster.run("protect web --standby beta") == (
+        0,
+        "web runs on alpha. Standby: beta.\nweb is protected by beta.\n",
+    )
+    return cluster
+
+
+def lose_etcd(cluster: FakeCluster) -> None:
+    """Make etcd unreachable for the commands."""
+    replace(Membership.require(cluster.gamma.state_dir), endpoints=("http://127.0.0.1:1",)).save()
+
+
+# -------------------------------------------------------------------- protect
+
+
+def test_protect_with_bad_input_changes_nothing(cluster: FakeCluster) -> None:
+    cluster.refuses("protect mail", 4, "No reachable host runs a guest mail")
+    cluster.refuses("protect 1", 4, "No reachable host runs")  # a domain ID of another host
+    cluster.refuses("protect web --standby delta", 2, "Its hosts are alpha, beta, gamma")
+    cluster.refuses("protect web --standby alpha", 2, "runs on alpha itself")
+    cluster.refuses("protect web --overwrite", 2, "Name the host")
+    assert cluster.run("protect web --interval 5")[0] == cluster.run("protect web --interval auto")[0] == 2
+    cluster.beta.domains.append(WEB)
+    cluster.refuses("protect web", 2, "exists on alpha")
+    assert not cluster.store.read().guests
+    assert not any(agent.prepared for agent in cluster.agents)
+
+
+def test_protect_in_colo_mode_of_unsupported_guest_changes_nothing(cluster: FakeCluster) -> None:
+    cluster.alpha.colo_problem = Problem("colo-needs-pvh", "COLO mode supports only PVH guests.")
+    cluster.refuses("protect web --mode colo", 15, "only PVH guests")
+    assert not any(agent.prepared for agent in cluster.agents)
+    assert cluster.run("protect web")[0] == 0
+    cluster.refuses("protect web --mode colo", 15, "only PVH guests")
+    cluster.alpha.colo_problem = None
+    assert cluster.run("protect web --mode colo --on-demand")[0] == cluster.run("protect web --mode fast")[0] == 2
+    assert cluster.run("protect web --mode colo")[0] == 0
+    assert cluster.web.spec.options == {"mode": "colo"}
+    assert cluster.run("protect web --mode=")[0] == 0
+    assert cluster.web.spec.options == {}
+
+
+def test_protect_when_hosts_refuse_lists_reasons_or_uses_next(cluster: FakeCluster) -> None:
+    cluster.beta.refusal = cluster.gamma.refusal = NO_SPACE
+    cluster.refuses("protect web", 9, f"beta: {NO_SPACE}\n  gamma: {NO_SPACE}")
+    cluster.gamma.refusal = None
+    cluster.refuses("protect web --standby beta", 9, "beta cannot be the standby")
+    assert cluster.run("protect web")[1].endswith("web is protected by gamma.\n")
+
+
+@pytest.mark.parametrize(
+    ("before", "line", "write"),
+    [
+        ((), "protect web --standby gamma", "add_guest"),
+        (("protect web --standby beta", "unprotect web"), "protect web --standby gamma", "update_spec"),
+        (("protect web --standby beta",), "protect web --standby gamma", "update_spec"),
+        (("protect web --standby beta",), "switchover web --to gamma", "update_spec"),
+    ],
+)
+def test_command_with_lost_write_names_host_that_keeps_volumes(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, before: tuple[str, ...], line: str, write: str
+) -> None:
+    assert not any(cluster.run(each)[0] for each in before)
+    monkeypatch.setattr(store.ClusterStore, write, lambda *_: None)  # etcd has another value
+    code, output = cluster.run(line)
+    assert (code, "gamma keeps the volumes" in output, "Nothing was changed" in output) == (22, True, False), output
+
+
+def test_protect_without_other_host_is_refused(cluster: FakeCluster) -> None:
+    assert cluster.run("drain gamma")[0] == 0
+    cluster.beta.server.close()
+    cluster.refuses("protect web", 22, "No other host is up")
+    cluster.refuses("protect web --standby beta", 22, "beta is unreachable")
+    cluster.refuses("protect web --standby gamma", 22, "gamma is drained")
+
+
+def test_protect_after_pair_continues_terms_once_pair_is_dissolved(cluster: FakeCluster) -> None:
+    cluster.alpha.record = Ownership(WEB.uuid, term=4, secondary=Side.PEER)
+    cluster.beta.record = Ownership(WEB.uuid, term=6, owner=Side.PEER)
+    cluster.refuses("protect web", 19, "may still have a replica")
+    cluster.alpha.record = Ownership(WEB.uuid, term=4, owner=Side.PEER)
+    cluster.refuses("protect web", 19, "may not be the owner")
+    cluster.alpha.record = Ownership(WEB.uuid, term=4)
+    assert cluster.run("protect web --no-wait --standby beta --overwrite")[0] == 0
+    assert (cluster.web.record.term, cluster.web.record.cause, cluster.beta.prepared) == (7, Cause.PROTECT, [True])
+
+
+def test_protect_again_merges_options_and_waits_for_new_term(protected: FakeCluster) -> None:
+    term = protected.web.record.term
+    assert protected.run("protect web --interval auto --max-overhead 2%")[0] == 0
+    assert protected.web.record.term == term + 2
+    assert protected.run("protect web --interval 50ms --no-wait")[0] == 2  # contradicts the stored --max-overhead
+    assert protected.run("protect web --max-overhead= --added-latency 30ms --no-wait")[0] == 0
+    assert protected.web.spec.options == {"interval": "auto", "added-latency": "30ms"}
+
+
+def test_protect_when_agents_fail_prints_their_reason(cluster: FakeCluster) -> None:
+    cluster.problem = problems.no_standby(NO_SPACE)
+    code, output = cluster.run("protect web")
+    assert (code, str(NO_SPACE) in output) == (14, True)
+
+
+def test_protect_while_copy_is_queued_waits_until_timeout(cluster: FakeCluster) -> None:
+    cluster.problem = problems.SYNC_QUEUED
+    code, output = cluster.run("protect web --timeout 10m")
+    assert (code, "Timed out after 10m" in output) == (14, True)
+
+
+# -------------------------------------------------------------------- the other commands
+
+
+def test_unprotect_keeps_volumes_until_purge_and_reuses_no_term(protected: FakeCluster) -> None:
+    assert protected.run("unprotect web")[1].startswith("web keeps running on alpha, unprotected.")
+    assert not any(agent.purged for agent in protected.agents)
+    protected.refuses("start web", 4, "no guest web")
+    assert "Removed on beta: /dev/vg/web" in protected.run("unprotect web --purge")[1]
+    assert [agent.purged for agent in protected.agents] == [False, True, True]
+    term = protected.web.record.term
+    assert protected.run("protect web --no-wait")[0] == 0
+    assert (protected.web.record.term, protected.web.spec.desired) == (term + 1, Desired.RUNNING)
+
+
+def test_purge_keeps_replicas_if_owner_has_lost_its_copy(protected: FakeCluster) -> None:
+    spec = protected.web.spec
+    protected.store.update_spec(WEB.uuid, spec, replace(spec, desired=Desired.STOPPED))
+    protected.sleep(0)
+    protected.alpha.has_volumes = False
+    protected.refuses("unprotect web --purge", OwnershipError.exit_code, "may be the only copy")
+    assert not any(agent.purged for agent in protected.agents)
+
+
+def test_purge_refuses_name_of_several_former_guests(protected: FakeCluster) -> None:
+    assert protected.run("unprotect web")[0] == 0
+    web, other = protected.web, rig.example_guest(2, protected.alpha.host).spec.info.uuid
+    protected.store.add_guest(other, replace(web, spec=replace(web.spec, info=replace(web.spec.info, uuid=other))))
+    protected.sleep(0)
+    protected.refuses("unprotect web --purge", 2, "is ambiguous")
+    protected.refuses(f"unprotect {WEB.domid} --purge", 4, "no guest")
+    assert not any(agent.purged for agent in protected.agents)
+    assert protected.run(f"unprotect {other} --purge")[0] == 0
+
+
+def test_start_boots_stopped_guest(protected: FakeCluster) -> None:
+    spec = protected.web.spec
+    protected.store.update_spec(WEB.uuid, spec, replace(spec, desired=Desired.STOPPED))
+    protected.sleep(0)
+    protected.refuses("switchover web", 14, "web is stopped")
+    assert protected.run("start web") == (0, "web runs on alpha.\nweb is protected by beta.\n")
+
+
+def test_switchover_moves_guest_and_waits_for_protection(protected: FakeCluster) -> None:
+    protected.refuses("switchover web --to alpha", 2, "runs on alpha itself")
+    protected.refuses("switchover web --to delta", 2, "no host delta")
+    protected.gamma.refusal = NO_SPACE
+    protected.refuses("switchover web --to gamma", 9, NO_SPACE.message)
+    protected.gamma.refusal = None
+    protected.gamma.events.append(
+        StateChange("secondary", "web", WEB.uuid, "promoting", "active", "", duration_ns=120_000_000)
+    )
+    assert protected.run("switchover web --to gamma") == (
+        0,
+        "web now runs on gamma (resumed in 0.12 s).\nweb is protected by beta.\n",
+    )
+
+
+def test_switchover_moves_a_guest_whose_volume_path_has_changed(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This is the runbook's remedy."""
+    problem = NO_SPACE
+    monkeypatch.setattr(summary._GuestView, "_replicating", lambda *_: (summary.GuestState.UNPROTECTED, problem))
+    protected.refuses("switchover web", 14, "only a protected guest can move")
+    problem = volume_path_changed({"xvda": "/dev/vg/web"})
+    code, output = protected.run("switchover web")
+    assert (code, "web now runs on beta" in output) == (0, True), output
+
+
+def test_switchover_waits_for_a_late_checkpoint_but_not_for_a_long_sync(protected: FakeCluster) -> None:
+    protected.late_until = math.inf
+    protected.refuses("switchover web", 14, "only a protected guest can move")
+    protected.late_until = protected.monotonic() + 1
+    code, output = protected.run("switchover web")
+    assert (code, "web now runs on beta" in output) == (0, True), output
+
+
+def test_switchover_that_fails_prints_reason(protected: FakeCluster) -> None:
+    protected.problem = problems.switchover_failed(problems.NOT_TAKEN_OVER)
+    code, output = protected.run("switchover web")
+    assert (code, "Its host is alpha" in output, problems.NOT_TAKEN_OVER.message in output) == (22, True, True)
+
+
+def test_drain_moves_guests_and_replicas_until_no_host_is_left(protected: FakeCluster) -> None:
+    assert protected.run("drain alpha") == (0, "web -> beta.\nalpha is empty.\n")
+    protected.sleep(0)
+    assert "web: gamma is no longer its standby.\ngamma is empty.\nNo other standby" in protected.run("drain gamma")[1]
+    protected.refuses("drain beta", 22, "web cannot move")
+    assert protected.run("status")[0] == 1
+    assert protected.run("undrain alpha --wait")[1].endswith("All guests are protected.\n")
+    assert protected.web.record.standby == protected.alpha.host.id
+
+
+def test_drain_when_guest_cannot_move_prints_reason(protected: FakeCluster) -> None:
+    protected.problem = problems.DRAIN_BLOCKED
+    code, output = protected.run("drain alpha")
+    assert (code, f"web: {problems.DRAIN_BLOCKED}" in output) == (22, True)
+
+
+def test_drain_for_shutdown_needs_shutdown_and_keeps_operator_drain(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def drain_after(line: str) -> Drain | None:
+        assert cluster.run(line)[0] == 0
+        return cluster.store.read().hosts[cluster.gamma.host.id].drain
+
+    assert drain_after("drain --shutdown") is None
+    monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
+    assert drain_after("drain --shutdown") is Drain.SHUTDOWN
+    assert drain_after("drain gamma") is Drain.OPERATOR
+    assert drain_after("drain --shutdown") is Drain.OPERATOR
+
+
+CHANGES = ("protect web --interval 1s", "unprotect web", "start web", "switchover web", "drain alpha", "undrain alpha")
+
+
+def test_commands_with_unknown_name_or_unreachable_owner_change_nothing(protected: FakeCluster) -> None:
+    for command in ("unprotect", "start", "switchover"):
+        protected.refuses(f"{command} mail", 4, "no guest mail")
+    for command in ("drain", "undrain"):
+        protected.refuses(f"{command} delta", 2, "no host delta")
+    protected.alpha.server.close()
+    protected.refuses("unprotect web", 22, "alpha, the host of web, is unreachable")
+    protected.refuses("switchover web", 14, "the agent on alpha does not respond")
+
+
+def test_commands_when_frozen_or_without_etcd_change_nothing(protected: FakeCluster) -> None:
+    protected.store.client.transaction(
+        (), [put(frozen_key(WEB.uuid), codec.dumps(problems.forced("web")))], cluster_id=None
+    )
+    protected.refuses("switchover web", 22, "cluster recover")
+    protected.store.freeze(problems.forced("web"))
+    for line in CHANGES:
+        protected.refuses(line, 22, "The cluster is frozen")
+    lose_etcd(protected)
+    for line in CHANGES:
+        protected.refuses(line, 22, "127.0.0.1:1")
+
+
+def test_commands_outside_cluster_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
+    lines = ("protect web", "unprotect web", "start web", "drain alpha", "undrain alpha", "drain --shutdown")
+    assert [main.main([*line.split(), "--state-dir", str(tmp_path)]) for line in lines] == [2, 2, 2, 2, 2, 0]
+
+
+# -------------------------------------------------------------------- status and history
+
+
+def test_status_without_etcd_and_local_agent_shows_newest_records(protected: FakeCluster) -> None:
+    code, output = protected.run("status --wait protected")
+    assert (code, output.splitlines()[2].split()) == (0, ["web", "protected", "alpha", "beta", "-"])
+    assert "Standby: beta" in protected.run("status web")[1]
+    assert protected.run("status mail")[0] == 4
+
+    lose_etcd(protected)
+    protected.gamma.server.close()
+    moved = protected.web.record.next(protected.beta.host.id, None, Cause.FAILOVER)
+    protected.state = replace(protected.state, guests={WEB.uuid: replace(protected.web, record=moved)})
+    code, output = protected.run("status --json")
+    shown = json.loads(output)["cluster"]
+    assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, False])
+    assert [(guest["host"], guest["state"]) for guest in shown["guests"]] == [("beta", "unprotected")]
+    assert protected.run("status --wait protected --timeout 1ms")[0] == 14
+
+
+def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> None:
+    down = StateChange("agent", "", "", "host-up", "host-down", "delta is down.", 100)
+    protected.alpha.events += [down, StateChange("primary", "web", WEB.uuid, "syncing", "protected", "", 104)]
+    protected.beta.events += [
+        replace(down, time=101),
+        StateChange("secondary", "web", WEB.uuid, "claimed", "promoting", "", 102),
+        StateChange("secondary", "web", WEB.uuid, "promoting", "active", "", 103, duration_ns=2_600_000_000),
+    ]
+    assert protected.run("history")[1].splitlines() == [
+        "1970-01-01 00:01:40Z  alpha  delta is down.",
+        "1970-01-01 00:01:43Z  beta   web: Running again after 2.60 s.",
+        "1970-01-01 00:01:44Z  alpha  web: Protected.",
+    ]
+    assert len(protected.run("history web --all")[1].splitlines()) == 3
+    protected.beta.server.close()
+    assert "The events of beta are missing" in protected.run("history")[1]
+    assert [event["host"] for event in json.loads(protected.run("history --json")[1])["events"]] == ["alpha"] * 2

@@ -1,0 +1,375 @@
+"""LocalHost with embedded guests and real daemons. The tests take the place of the reconciler and of etcd."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from checkpointd.cluster.local import admission
+from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
+from checkpointd.cluster.local.services import SECONDARY, stop_secondary
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
+from checkpointd.cluster.schema import ClusterState, Desired, Guest, GuestSpec, Host
+from checkpointd.daemon import registry
+from deploy.demos.ports import free_port
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.hypervisor.embedded import inputlog, toolstack
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.clock import Clock
+from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UnsupportedGuestError
+from checkpointd.util.proc import with_environment
+from checkpointd.wire.keys import KeyStore
+from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until
+from tests.support.rigs.cluster_clocks import use_skipping_clocks
+
+UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
+MARK = "LOCAL_HOST_TEST"  # in the environment of all processes of a test
+_clients = itertools.count()  # the guest answers a repeated request of one client from its cache
+
+
+class Member:
+    """One host."""
+
+    def __init__(self, directory: Path, spec: GuestSpec) -> None:
+        self.run_dir, self.state_dir, self.spec = directory / "run", directory / "state", spec
+        self.keys = KeyStore(self.state_dir / "keys")
+        self.host = Host(
+            name=directory.name,
+            key=self.keys.own().public.decode(),
+            address="127.0.0.1",
+            agent_port=1,
+            control_port=free_port(),
+            bulk_port=free_port(),
+        )
+        self.id = self.host.id
+        self.now_ns = 0
+        self.restart_agent()
+
+    def restart_agent(self) -> None:
+        self.local = LocalHost(
+            run_dir=self.run_dir, state_dir=self.state_dir, host=self.host, clock=Clock(lambda: self.now_ns)
+        )
+
+    def observe(self) -> HostReport:
+        return self.local.observe(
+            ClusterState(guests={UUID: Guest(self.spec, ClusterRecord(1, "", None, Cause.PROTECT))})
+        )
+
+    @property
+    def guest(self) -> GuestReport:
+        return self.observe().guests.get(UUID, GuestReport())
+
+    def wait(self, condition: Callable[[GuestReport], object]) -> None:
+        until(lambda: condition(self.guest), f"the state of the guest on {self.host.name}")
+
+    def do(self, *actions: a.Action) -> None:
+        for action in actions:
+            assert self.local.execute(action) is None
+
+    def start_secondary(self) -> None:
+        assert self.local.ensure_secondary() is None
+        until(lambda: self.observe().secondary_ready, "the secondary")
+
+    def pid(self, role: str) -> int:
+        (pid,) = (entry.pid for entry in registry.running(self.run_dir) if entry.role == role)
+        return pid
+
+    def guest_pid(self) -> int:
+        return self.local.hypervisor.find(uuid=UUID).host.pid
+
+
+class Site:
+    """Three hosts, and a guest that runs on the first. `record` stands for etcd."""
+
+    def __init__(self, directory: Path) -> None:
+        self.address = f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}"
+        config: dict[str, str | int] = {"program": "kv", "address": self.address, "output_limit": 1 << 20}
+        info = DomainInfo(UUID, 1, "web", 512, 512, "embedded", HostIdentity("", 0, 0), config, {"disk": 1 << 20})
+        self.spec = GuestSpec(info=info, options={"interval": "20ms"})
+        self.members = self.a, self.b, self.c = [Member(directory / name, self.spec) for name in "abc"]
+        for member in self.members:
+            member.keys.set_cluster_keys({each.id: each.host.key.encode() for each in self.members})
+        self.a.local.hypervisor.boot(info, self.a.state_dir)
+        self.record = ClusterRecord(1, self.a.id, None, Cause.PROTECT)
+
+    def manage(self) -> None:
+        self.a.do(a.Adopt(UUID, self.record, None))
+
+    def swap(self, owner: Member, standby: Member | None, cause: Cause) -> None:
+        self.record = self.record.next(owner.id, standby.id if standby else None, cause)
+        owner.do(a.StoreIntent(UUID, self.record.term), a.Adopt(UUID, self.record, standby.host if standby else None))
+
+    def protect(self, owner: Member, standby: Member) -> None:
+        standby.start_secondary()
+        assert standby.local.prepare_standby(self.spec, owner.host) is None
+        self.swap(owner, standby, Cause.STANDBY)
+        standby.do(a.Adopt(UUID, self.record, owner.host))
+        owner.do(a.StartEngine(UUID, self.spec))
+        assert owner.guest.engine is not None
+        owner.wait(lambda guest: guest.engine and guest.engine.state is EngineState.PROTECTED)
+        standby.wait(lambda guest: guest.replica and guest.replica.state is ReplicaState.STANDBY)
+
+    def promote(self, old: Member, new: Member, cause: Cause) -> None:
+        new.wait(lambda guest: guest.replica and guest.replica.state is ReplicaState.CLAIMED)
+        self.record = replace(self.record.next(new.id, None, cause), previous=old.id)
+        new.do(a.Promote(UUID, self.record))
+        while (guest := new.guest).replica:
+            assert guest.replica.state is ReplicaState.PROMOTING
+        assert (guest.domain, guest.never_ran) == (DomainState.RUNNING, False), "the replica ends after the guest runs"
+
+    def request(self, call: Callable[[KvClient], object]) -> object:
+        with closing(UdpTransport(self.address)) as transport:
+            return call(KvClient(transport, f"client{next(_clients)}", timeout=TIMEOUT))
+
+    def write(self, value: str) -> None:
+        self.request(lambda client: (client.set("key", value), client.save("key")))
+
+    def read(self) -> object:
+        return self.request(lambda client: client.get("key").value)
+
+    def send(self, verb: str) -> None:
+        with closing(UdpTransport(self.address)) as transport:
+            transport.send(f"client{next(_clients)} 1 {verb}".encode())
+
+
+def kill(*pids: int) -> None:
+    for pid in pids:
+        send_signal(pid)
+    until(lambda: not any(state_of(pid) for pid in pids), "the reaping of the killed processes")
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setenv(MARK, str(tmp_path))
+    monkeypatch.setenv("CHECKPOINTD_DISK_JOURNAL", "4MiB")
+    use_skipping_clocks(tmp_path, monkeypatch)
+    try:
+        yield Site(tmp_path)
+    finally:
+        while pids := with_environment(f"{MARK}={tmp_path}"):
+            for pid in pids:
+                send_signal(pid)
+
+
+@pytest.mark.slow
+def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
+    site.manage()
+    for old, new in ((site.a, site.b), (site.b, site.c), (site.c, site.a)):
+        site.protect(old, new)
+        site.write(old.host.name)
+        old.do(a.StartSwitchover(UUID))
+        old.restart_agent()
+        handed = old.guest
+        assert handed.engine is not None
+        assert (handed.engine.state, handed.held) == (EngineState.HANDED_OVER, True)
+        site.promote(old, new, Cause.SWITCHOVER)
+        old.do(a.Adopt(UUID, site.record, new.host), a.StopEngine(UUID))
+        assert (old.guest.domain, old.guest.held, old.guest.engine) == (DomainState.PAUSED, True, None)
+        assert old.local.execute(a.ResumeGuest(UUID)) is not None
+        assert old.local.prepare_standby(site.spec, new.host) is not None, "the stale domain has the volume"
+        old.do(a.DestroyGuest(UUID), a.DestroyGuest(UUID))
+        assert (old.guest.domain, old.guest.end, old.guest.has_volumes) == (DomainState.ABSENT, None, True)
+        assert site.read() == old.host.name
+    bases = [
+        inputlog.read(log).base_step for log in toolstack.input_logs([each.run_dir for each in site.members], UUID)
+    ]
+    assert bases[0] == 0 < bases[1] < bases[2] < bases[3]
+
+
+def test_domain_that_a_restarted_engine_pauses_for_its_handover_is_held(site: Site) -> None:
+    owner = site.a
+    site.manage()
+    site.protect(owner, site.b)
+    owner.do(a.StartSwitchover(UUID), a.StopEngine(UUID))
+    owner.local.hypervisor.resume(owner.local.hypervisor.find(uuid=UUID))  # as if the engine had died before the pause
+    owner.do(a.StartEngine(UUID, site.spec))
+    owner.wait(lambda guest: guest.domain is DomainState.PAUSED)
+    site.swap(owner, None, Cause.STANDBY)
+    owner.do(a.StopEngine(UUID))
+    assert owner.guest.held
+
+
+def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> None:
+    owner, standby = site.a, site.b
+    site.manage()
+    site.protect(owner, standby)
+    assert owner.local.execute(a.UnblockOutput(UUID)) is not None, "the standby may fail over"
+    with pytest.raises(OwnershipError, match="still the standby"):
+        standby.local.purge_volumes(UUID)
+    engine, secondary = owner.pid("primary"), standby.pid("secondary")
+    for pid in (secondary, engine):
+        stop_process(pid)
+    assert standby.guest.replica is not None
+    assert (standby.guest.replica.state, standby.observe().secondary_ready) == (ReplicaState.UNRESPONSIVE, False)
+    assert owner.guest.engine == EngineReport(state=EngineState.UNRESPONSIVE)
+    site.swap(owner, None, Cause.STANDBY)
+    owner.do(a.StopEngine(UUID))
+    stopped = owner.guest
+    assert (stopped.engine, stopped.output_blocked) == (None, True)
+    owner.wait(lambda _: owner.local.execute(a.UnblockOutput(UUID)) is None)
+    assert not owner.guest.output_blocked
+    site.write("alone")
+
+    os.kill(secondary, signal.SIGCONT)
+    standby.do(a.Adopt(UUID, site.record, owner.host), a.DropReplica(UUID, site.record.term))
+    standby.wait(lambda guest: guest.replica is None)
+    (volume,) = standby.local.hypervisor.volume_paths(site.spec.info).values()
+    assert standby.local.purge_volumes(UUID) == [str(volume)]
+    assert not volume.exists()
+    assert owner.local.purge_volumes(UUID) == []
+
+
+def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
+    host = site.a
+    site.manage()
+    site.write("durable")
+    host.wait(lambda guest: guest.info and guest.info.disks == site.spec.info.disks)
+    kill(host.guest_pid())
+    assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, EndReason.HOST_LOST, True)
+    toolstack.erase_volatile(host.run_dir)
+    assert {path.suffix for path in host.run_dir.rglob("*") if not path.is_dir()} == {".disk", ".inputs"}
+    assert "is not started" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
+    assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, None, False)
+
+    site.swap(host, None, Cause.BOOT)
+    host.do(a.BootGuest(UUID, site.spec), a.BootGuest(UUID, site.spec))
+    assert site.read() == "durable"
+
+    host.do(a.DestroyGuest(UUID))
+    (volume,) = host.local.hypervisor.volume_paths(site.spec.info).values()
+    volume.unlink()
+    assert "does not exist" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
+
+
+def test_reboot_is_never_reported_as_absent_and_poweroff_until_next_boot(site: Site) -> None:
+    host = site.a
+    site.manage()
+    first = host.local.hypervisor.find(uuid=UUID).domid
+    site.send("reboot")
+
+    def rebooted(guest: GuestReport) -> bool:
+        assert guest.domain is not DomainState.ABSENT
+        return guest.info is not None and guest.info.domid != first
+
+    host.wait(rebooted)
+    site.send("poweroff")
+    host.wait(lambda guest: guest.domain is DomainState.ABSENT)
+    site.swap(host, None, Cause.STANDBY)
+    assert host.guest.end is EndReason.POWEROFF
+    site.swap(host, None, Cause.BOOT)
+    assert host.guest.end is None
+
+
+@pytest.mark.expiring("hypervisor.embedded.hypervisor.DESTROY_GRACE", after=0.05)
+def test_only_the_agents_pause_is_held_and_frozen_guest_is_destroyed(site: Site) -> None:
+    host = site.a
+    site.manage()
+    for held in (True, False):
+        if held:
+            host.do(a.PauseGuest(UUID))
+        else:
+            toolstack.pause(host.local.hypervisor.find(uuid=UUID))
+        assert (host.guest.domain, host.guest.held) == (DomainState.PAUSED, held)
+        host.do(a.ResumeGuest(UUID))
+        site.write("resumed")
+    stop_process(host.guest_pid())
+    host.wait(lambda guest: guest.domain is DomainState.UNKNOWN)
+    host.do(a.DestroyGuest(UUID))
+    assert (host.guest.domain, host.guest.end) == (DomainState.ABSENT, None)
+    host.do(a.Unmanage(UUID))
+    assert host.guest.stored is None
+
+
+def test_engine_that_exits_at_once_is_reported_with_its_message(site: Site) -> None:
+    site.manage()
+    problem = site.a.local.execute(a.StartEngine(UUID, replace(site.spec, options={"interval": "1h"})))
+    assert "1h is not between" in str(problem)
+    assert site.a.guest.engine is None
+
+
+def test_secondary_is_found_by_next_agent_and_its_failure_is_reported(site: Site) -> None:
+    host = site.b
+    with socket.create_server((host.host.address, host.host.control_port)):
+        until(
+            lambda: (problem := host.local.ensure_secondary()) and str(host.host.control_port) in problem.hint,
+            "the report",
+        )
+        host.local._services.kill(SECONDARY)
+    host.restart_agent()
+    host.start_secondary()
+    pid = host.pid("secondary")
+    host.restart_agent()
+    host.start_secondary()
+    assert host.pid("secondary") == pid
+    stop_secondary(host.run_dir)
+    until(lambda: not state_of(pid), "its exit")
+
+
+@pytest.mark.parametrize(
+    ("text", "timeout"), [("[primary]\npeer-timeout = '9s'", 2.5), ("[secondary]\npeer-timeout = '9s'", 9)]
+)
+def test_configured_peer_timeout_overrides_cluster_default(tmp_path: Path, text: str, timeout: float) -> None:
+    (config := tmp_path / "config").write_text(text)
+    host = Host(name="a", key="", address="192.0.2.1", agent_port=1, control_port=2, bulk_port=3)
+    options = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=host, config=config)._secondary_configuration()
+    assert (options.peer_timeout, options.listen, options.bulk_port, options.namespace) == (
+        timeout * 1e9,
+        "192.0.2.1",
+        3,
+        "a",
+    )
+
+
+def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    info, local = site.spec.info, site.b.local
+    for change, code in (
+        (replace(info, ram_pages=1 << 34, nr_pfns=1 << 34), "insufficient-memory"),
+        (replace(info, disks={"disk": 1 << 60}), "volume-error"),
+        (replace(info, hypervisor="xen"), "hypervisor-error"),
+    ):
+        problem = local.prepare_standby(GuestSpec(info=change), site.a.host)
+        assert problem is not None
+        assert problem.code == code
+        assert not local.records.uuids()
+        assert not [path for path in site.b.run_dir.rglob("*") if path.is_file()]
+    assert local.prepare_standby(site.spec, site.a.host) is None
+    with monkeypatch.context() as patched:
+        checks: list[object] = []
+        patched.setattr(admission, "prepare", lambda *arguments, **_: checks.append(arguments))
+        assert (local.prepare_standby(site.spec, site.a.host), checks) == (None, [])
+        site.b.now_ns += round((CHECK_VALIDITY + 1) * 1e9)
+        assert (local.prepare_standby(site.spec, site.a.host), len(checks)) == (None, 1)
+    (volume,) = local.hypervisor.volume_paths(info).values()
+    volume.rename(volume.with_suffix(".aside"))
+    volume.write_bytes(b"x" * (1 << 20))
+    assert "--overwrite" in str(local.prepare_standby(site.spec, site.a.host))
+    assert local.prepare_standby(site.spec, site.a.host, True) is None
+
+
+def test_describe_guest_finds_and_checks_it(site: Site) -> None:
+    info = site.a.local.describe_guest("web")
+    assert info == site.a.local.describe_guest(UUID) == site.a.local.describe_guest(str(info.domid))
+    with pytest.raises(NoSuchDomainError, match="not running on b"):
+        site.b.local.describe_guest("web")
+    toolstack.pause(info)
+    with pytest.raises(UnsupportedGuestError, match="state: The guest is paused"):
+        site.a.local.describe_guest("web")
+
+
+@pytest.mark.parametrize("desired", list(Desired))
+def test_observe_without_record_or_domain_reports_a_managed_guest_on_its_owner(site: Site, desired: Desired) -> None:
+    """Otherwise `status` does not show why the owner does not boot the guest."""
+    guest = Guest(replace(site.spec, desired=desired), ClusterRecord(5, site.b.id, None, Cause.BOOT))
+    state = ClusterState(guests={UUID: guest})
+    assert (UUID in site.b.local.observe(state).guests) == (desired is not Desired.UNMANAGED)
+    assert UUID not in site.c.local.observe(state).guests

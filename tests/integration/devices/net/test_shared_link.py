@@ -1,0 +1,111 @@
+"""Heartbeats on a link that guests use too: their priority, and the detection of such a link."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import suppress
+
+import pytest
+import zmq
+
+from checkpointd.devices.net.shared_link import Interface, check, sharing
+from checkpointd.util.problem import Problem
+from checkpointd.wire.keys import KeyPair
+from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, bound_port, dealer, new_context, router
+from tests.support.processes import TIMEOUT
+from tests.support.rigs.network import CLIENT, CLIENT6, Network, network
+
+TC_PRIO_INTERACTIVE = 6  # <linux/pkt_sched.h>
+SHARED = "Heartbeats share uplink (qdisc noqueue) with guest traffic from "
+
+
+def marks(port: int) -> list[tuple[int, int]]:
+    """Return the queueing priority and the TOS byte of each connected socket of this process with an end at `port`."""
+    found = []
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                continue
+            with socket.socket(fileno=os.dup(int(name))) as each:
+                if each.family == socket.AF_INET and port in (each.getsockname()[1], each.getpeername()[1]):
+                    priority = each.getsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY)
+                    found.append((priority, each.getsockopt(socket.IPPROTO_IP, socket.IP_TOS)))
+    return found
+
+
+@pytest.mark.parametrize(("traffic", "expected"), [(CONTROL, (TC_PRIO_INTERACTIVE, 52 << 2)), (BULK, (0, 0))])
+def test_connection_at_both_ends_has_priority_only_for_control(traffic: Traffic, expected: tuple[int, int]) -> None:
+    keys, context = KeyPair(*zmq.curve_keypair()), new_context()
+    try:
+        # An authenticator that never answers keeps the connection open.
+        with context.socket(zmq.REP) as zap:
+            zap.bind("inproc://zeromq.zap.01")
+            with router(context, "127.0.0.1", 0, keys, traffic) as server:
+                port = bound_port(server)
+                with dealer(context, Endpoint("127.0.0.1", keys.public, port, port), keys, traffic):
+                    assert zap.poll(int(TIMEOUT * 1000))
+                    assert marks(port) == [expected, expected]
+    finally:
+        context.term()
+
+
+@pytest.fixture
+def net() -> Iterator[Network]:
+    with network() as made:
+        yield made
+
+
+def link_to(net: Network, peer: str, *commands: str) -> Problem | None:
+    for command in commands:
+        net.dom0.ip(command)
+    with net.dom0.entered():
+        return check(peer)
+
+
+@pytest.mark.parametrize(("own", "peer"), [("10.0.0.9/24", CLIENT), ("fd00::9/64 nodad", CLIENT6)])
+def test_link_on_guest_bridge_is_shared(net: Network, own: str, peer: str) -> None:
+    assert str(link_to(net, peer, f"address add {own} dev br0")).startswith(SHARED + "vif1.0. ")
+
+
+def test_link_stacked_on_guest_bridge_with_renamed_vif_is_shared(net: Network) -> None:
+    rename = ("link set vif1.0 down", "link set vif1.0 name web0 address fe:ff:ff:ff:ff:ff up")
+    stack = ("link add sync0 link br0 up type macvlan", "address add 10.1.0.1/24 dev sync0")
+    assert str(link_to(net, "10.1.0.2", *rename, *stack)).startswith(SHARED + "web0. ")
+
+
+def test_dedicated_link_is_shared_only_with_routed_guests(net: Network) -> None:
+    net.plug(net.client, "sync0", "eth1", "00:16:3e:00:00:03", bridged=False)
+    assert link_to(net, "10.1.0.2", "address add 10.1.0.1/24 dev sync0") is None
+    assert "share sync0" in str(link_to(net, "10.1.0.2", "link set vif1.0 nomaster"))
+    assert link_to(net, "127.0.0.1") is None
+
+
+def test_link_without_route_is_reported_as_unknown(net: Network) -> None:
+    assert "could not be determined" in str(link_to(net, "192.0.2.1"))
+
+
+def test_vlans_on_one_bond_are_shared() -> None:
+    interfaces = {
+        1: Interface("eth0", "", "mq", 3, 0, is_vif=False),
+        2: Interface("eth1", "", "mq", 3, 0, is_vif=False),
+        3: Interface("bond0", "bond", "noqueue", 0, 0, is_vif=False),
+        4: Interface("bond0.10", "vlan", "noqueue", 0, 3, is_vif=False),
+        5: Interface("bond0.20", "vlan", "noqueue", 6, 3, is_vif=False),
+        6: Interface("xenbr0", "bridge", "noqueue", 0, 0, is_vif=False),
+        7: Interface("vif4.0", "", "mq", 6, 0, is_vif=True),
+    }
+    assert str(sharing(interfaces, 4)).startswith(
+        "Heartbeats share eth0 (qdisc mq), eth1 (qdisc mq) with guest traffic from vif4.0. "
+    )
+
+
+def test_internal_port_of_open_vswitch_is_shared() -> None:
+    interfaces = {
+        1: Interface("eth0", "", "mq", 2, 0, is_vif=False),
+        2: Interface("ovs-system", "openvswitch", "noop", 0, 0, is_vif=False),
+        3: Interface("ovsbr0", "openvswitch", "noqueue", 0, 0, is_vif=False),
+        4: Interface("vif4.0", "", "mq", 2, 0, is_vif=True),
+    }
+    assert "share eth0" in str(sharing(interfaces, 3))

@@ -1,0 +1,252 @@
+"""Benchmark statistics and reports, and a smoke test of each scenario. No test depends on a duration."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import threading
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.admin.bench import report, xl_remus
+from checkpointd.admin.bench.baselines import PlainCopies, scattered
+from checkpointd.admin.bench.c_extension import ffi
+from checkpointd.admin.bench.engine import BenchError
+from checkpointd.admin.bench.host_info import host_info
+from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave, repeating
+from checkpointd.cli.main import main
+from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, XenDomainOps
+from checkpointd.util.errors import UsageError
+from tests.bench import plots
+from tests.bench.__main__ import CLUSTER_NAMES, NAMES
+from tests.bench.__main__ import main as developer_bench
+from tests.bench.embedded_guest import DOMID, BenchGuest
+from tests.bench.null_domain import NullDomain
+from tests.support.rigs import device_model
+from tests.support.rigs.network import skip_reason
+
+PAGE = 4096
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+
+
+def test_spread_of_a_series_has_median_quartiles_and_extremes() -> None:
+    spread = Spread.of([5.0, 1.0, 4.0, 2.0, 3.0])
+    assert spread == Spread(median=3.0, low=2.0, high=4.0, least=1.0, most=5.0, n=5)
+    assert Spread.of([7.0]) == Spread(7.0, 7.0, 7.0, 7.0, 7.0, 1)
+    assert Spread.of([1.0, 2.0]).median == 1.5
+
+
+def test_interleave_rotates_the_first_variant() -> None:
+    calls: list[str] = []
+
+    def way(name: str) -> float:
+        calls.append(name)
+        return len(calls)
+
+    ways = {name: partial(way, name) for name in "abc"}
+    found = interleave(ways, 3, between=lambda: calls.append("-"))
+    assert "".join(calls) == "-a-b-c-b-c-a-c-a-b"
+    assert {name: len(values) for name, values in found.items()} == {"a": 3, "b": 3, "c": 3}
+
+
+def test_compare_takes_the_ratio_per_round() -> None:
+    """A machine that is twice as slow in one turn changes no ratio."""
+    measurement = compare("x", "ms", [1e6, 2e6, 1e6], "y", [2e6, 4e6, 2e6], Goal(0.5), scale=1e-6)
+    assert measurement.ratio is not None
+    assert (measurement.ratio.least, measurement.ratio.most) == (0.5, 0.5)
+    assert measurement.ours.most == 2.0
+    assert measurement.met is True
+
+
+@pytest.mark.parametrize(
+    ("goal", "value", "met"), [(Goal(1.0), 1.0, True), (Goal(1.0), 1.01, False), (Goal(1.0, least=True), 0.99, False)]
+)
+def test_goal_at_its_bound_is_met_and_beyond_is_missed(goal: Goal, value: float, met: bool) -> None:
+    measurement = Measurement("x", "ms", Spread.of([value]), goal=goal)
+    assert measurement.met is met
+    assert measurement.as_dict()["goal"] == str(goal)
+    assert ("MISSED" in report.line(measurement)) is not met
+
+
+def test_scattered_pages_are_ascending_and_within_the_guest() -> None:
+    for count in (1, 7, 100):
+        pfns = scattered(random.Random(3), 100, count)
+        assert pfns == sorted(set(pfns))
+        assert len(pfns) == count
+        assert pfns[-1] < 100
+
+
+def test_null_domain_larger_than_free_memory_raises() -> None:
+    with pytest.raises(BenchError, match="MiB are free"):
+        NullDomain(1 << 30)
+
+
+def test_plain_copies_copy_the_requested_pages() -> None:
+    with NullDomain(1 << 10) as domain, closing(PlainCopies(domain, 4)) as copies:
+
+        def guest(pfn: int) -> bytes:
+            return bytes(ffi.buffer(domain.memory + pfn * PAGE, PAGE))
+
+        before = {pfn: guest(pfn) for pfn in (1, 5, 7, 8, 9, 10, 11, 40)}
+        assert copies.scattered([1, 5, 9, 11]) > 0
+        assert copies.content() == b"".join(before[pfn] for pfn in (1, 5, 9, 11))
+        assert copies.one(7, 4) > 0
+        assert copies.content() == b"".join(before[pfn] for pfn in (7, 8, 9, 10))
+        assert copies.back([40, 1]) > 0
+        assert (guest(40), guest(1), guest(5)) == (before[7], before[8], before[5])
+
+
+# These scenarios start many processes even at their smallest size.
+EXPENSIVE = (*CLUSTER_NAMES, "colo", "compression", "full_sync", "many_guests", "protected_pause", "slowdown")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.campaign] * (name in EXPENSIVE)) for name in NAMES]
+)
+def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    if name == "network" and (why := skip_reason()):
+        pytest.skip(why)
+    if name == "device_model" and (why := device_model.missing()):
+        pytest.skip(why)
+    assert developer_bench(["--smallest", "--json", name]) == 0
+    check_results(name, capsys.readouterr().out)
+
+
+def test_bench_of_a_running_guest_leaves_its_output_unblocked(capsys: pytest.CaptureFixture[str]) -> None:
+    """The guest is selected by its name. On Xen, with `remus`: tests/system/xen/test_bench.py."""
+    with BenchGuest("kv", "16MiB") as guest:
+        words = ["--guest", f"guest-{DOMID}", "--run-dir", str(guest.rig.run_dir)]
+        assert main(["bench", "--smallest", "--json", *words]) == 0
+        check_results("domain", capsys.readouterr().out)
+        assert main(["bench", "remus", *words]) == 1
+        assert "Run this in the dom0 of a Xen host" in capsys.readouterr().err
+        guest.client().set("its output", "is open")
+
+
+XL = """#!/bin/sh
+for sink; do :; done
+mkfifo $0.never-written
+sh -c "$sink" >/dev/null $INPUT
+exit 1
+"""
+
+
+@pytest.mark.parametrize("by_itself", [True, False])
+def test_xl_remus_any_exit_recovers_the_guest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_itself: bool) -> None:
+    """xl's helper leaves the dirty log on, and may leave the guest suspended. No other process undoes that."""
+    xl = tmp_path / "xl"
+    xl.write_text(XL.replace("$INPUT", "</dev/null" if by_itself else "<>$0.never-written"))
+    xl.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    ops = Mock(spec=XenDomainOps)
+    ops.query.return_value = DomainState(UUID, suspended=False, ended=None)
+    recovered: list[int] = []
+    monkeypatch.setattr(xl_remus, "XenDomainOps", lambda: ops)
+    monkeypatch.setattr(xl_remus, "recover", lambda _, domid, *__, **___: recovered.append(domid))
+    guest = Mock(spec=["info", "run_dir", "ended"], info=Mock(domid=4, uuid=UUID), run_dir=tmp_path)
+    with ExitStack() as stack:
+        if by_itself:
+            stack.enter_context(pytest.raises(BenchError, match="has ended"))
+        check = stack.enter_context(xl_remus.replicating(guest, 0.2, 60.0))
+        check()
+        while by_itself:
+            check()
+    assert recovered == [4]
+    assert guest.ended is None
+
+
+def test_downtime_probe_counts_only_finished_suspends(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_suspended = iter([*[False] * xl_remus.CALIBRATION_POLLS, False, True, True, False, False, True, False, True])
+    monkeypatch.setattr(xl_remus, "open_libs", lambda: None)
+    monkeypatch.setattr(xl_remus.DowntimeProbe, "is_suspended", lambda _: next(is_suspended))
+    seen = xl_remus.DowntimeProbe(4)
+    for _ in range(8):
+        seen.poll()
+    assert seen.count() == 2
+    assert seen.mean(0, 2) > 0
+    with pytest.raises(BenchError, match="No suspend was detected"):
+        seen.mean(2, 1)
+
+
+def test_repeating_calls_until_exit_and_raises_the_error() -> None:
+    done = threading.Semaphore(0)
+    with repeating(done.release, 0.0):
+        for _ in range(3):
+            assert done.acquire(timeout=60)
+
+    started = threading.Event()
+
+    def fail() -> None:
+        started.set()
+        raise BenchError("it went wrong")
+
+    with pytest.raises(BenchError, match="it went wrong"), repeating(fail, 0.0):
+        assert started.wait(60)
+
+
+def check_results(name: str, printed: str) -> None:
+    document = json.loads(printed)
+    assert document["schema"] == report.SCHEMA
+    assert document["machine"]["last_level_cache"] > 0
+    assert 0 <= document["stolen"][name] < 1
+    measurements = document["scenarios"][name]
+    assert measurements
+    for measurement in measurements:
+        assert measurement["ours"]["n"] > 0
+        # `latency` subtracts a measured baseline, so its results can be negative on a busy machine.
+        if measurement["ratio"] and name != "latency":
+            assert measurement["ratio"]["median"] > 0
+
+
+def test_bench_unknown_scenario_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    assert developer_bench(["pause", "speed"]) == 2
+    assert "Unknown scenario: speed. Choose from: pause" in capsys.readouterr().err
+    assert main(["bench", "pause", "--domid", "4"]) == 2
+    assert "Unknown scenario: pause. Choose from: domain, remus" in capsys.readouterr().err
+
+
+def test_bench_without_a_guest_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["bench", "domain"])
+    assert "--domid" in capsys.readouterr().err
+
+
+def test_markdown_report_has_a_row_per_measurement() -> None:
+    measurements = [compare("two", "ms", [1.0], "other", [2.0], Goal(0.1)), Measurement("one", "ms", Spread.of([1.0]))]
+    text = report.as_markdown(measurements, host_info(), 0.034)
+    assert "| two | 1 (1 to 1) ms | other | 2 (2 to 2) ms | 0.5 (0.5 to 0.5) | <= 0.1 | **missed** |" in text
+    assert "| one | 1 (1 to 1) ms |  |  |  |  |  |" in text
+    assert "CPU steal time: 3.4%." in text
+
+
+def test_put_section_replaces_only_the_marked_text(tmp_path: Path) -> None:
+    path = tmp_path / "performance.md"
+    path.write_text("a\n<!-- pause: begin -->\nold\n<!-- pause: end -->\nb\n", encoding="utf-8")
+    for _ in range(2):
+        report.put_section(path, "pause", "new\n")
+        assert path.read_text(encoding="utf-8") == ("a\n<!-- pause: begin -->\nnew\n<!-- pause: end -->\nb\n")
+    with pytest.raises(UsageError, match="has no lines `<!-- fixed: begin -->`"):
+        report.put_section(path, "fixed", "new\n")
+
+
+@pytest.mark.slow
+def test_plots_cover_only_size_dependent_results(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib", reason="needs matplotlib: run deploy/setup --all")
+    measurements = [
+        compare("x", "us/page", [1.0, 2.0], "memcpy", [2.0, 2.0], pages=pages, kind="scattered")
+        for pages in (2_000, 200)
+    ]
+    other = [Measurement("y", "ms", Spread.of([1.0]))]
+    (made,) = plots.draw(tmp_path / "plots", {"pause": measurements, "latency": other})
+    assert made == tmp_path / "plots" / "pause.png"
+    assert made.read_bytes().startswith(b"\x89PNG")
+    assert plots._lines(measurements, "pages") == {
+        "checkpointd scattered": [(200, measurements[1].ours), (2_000, measurements[0].ours)],
+        "memcpy": [(200, measurements[1].other), (2_000, measurements[0].other)],
+    }

@@ -1,0 +1,131 @@
+"""The decisions of `cluster recover`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from checkpointd.admin.cluster import recovery
+from checkpointd.admin.cluster.recovery import Evidence, GuestPlan
+from checkpointd.cluster.reports import GuestReport, HostReport
+from checkpointd.cluster.schema import ClusterState, Desired, Guest, Host
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.util.problem import Problem
+from tests.support.rigs.etcd import example_guest, example_host
+
+A, B, C = (example_host(name, number) for number, name in enumerate(("alpha", "beta", "gamma"), 1))
+HOSTS = {host.id: host for host in (A, B, C)}
+SPEC = example_guest(1, A).spec
+UUID = SPEC.info.uuid
+
+BACKUP = ClusterRecord(2, C.id, A.id, Cause.STANDBY)
+PAIR = ClusterRecord(5, A.id, B.id, Cause.STANDBY)
+ALONE = ClusterRecord(6, A.id, None, Cause.STANDBY)
+FAILED_OVER = ClusterRecord(6, B.id, None, Cause.FAILOVER, A.id)
+
+
+def forced(host: Host, term: int = 7) -> ClusterRecord:
+    return ClusterRecord(term, host.id, None, Cause.FORCED)
+
+
+def state(record: ClusterRecord | None) -> ClusterState:
+    return ClusterState(hosts=HOSTS, guests={UUID: Guest(SPEC, record)} if record else {})
+
+
+def has(host: Host, record: ClusterRecord, intent: int = 0) -> GuestReport:
+    return GuestReport(stored=StoredRecord(host.id, record, intent))
+
+
+def decide(
+    reports: dict[Host, GuestReport],
+    copy: ClusterRecord | None = PAIR,
+    found: ClusterState = state(BACKUP),  # noqa: B008
+    restored: bool = True,
+) -> GuestPlan | None:
+    evidence = Evidence(
+        reports={host.id: HostReport(guests={UUID: report}) for host, report in reports.items()},
+        copies={host.id: state(copy) for host in reports},
+    )
+    return recovery.plan(found, evidence, restored=restored).guests.get(UUID)
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        pytest.param({A: has(A, PAIR), B: has(B, PAIR)}, PAIR, id="unchanged, without the backup's owner"),
+        pytest.param({A: has(A, PAIR), B: has(B, FAILED_OVER)}, FAILED_OVER, id="highest term"),
+        pytest.param({B: has(B, FAILED_OVER)}, FAILED_OVER, id="former owner is down"),
+        pytest.param({A: has(A, PAIR), B: has(B, PAIR, 6)}, FAILED_OVER, id="claim"),
+        pytest.param({A: has(A, PAIR, 6), B: has(B, PAIR)}, forced(A, 8), id="intent"),
+        pytest.param({A: has(A, PAIR, 6), B: has(B, PAIR, 6)}, forced(A, 8), id="intent and claim"),
+        pytest.param({A: has(A, ALONE), B: has(B, PAIR, 6)}, ALONE, id="lost claim"),
+        pytest.param({B: has(B, forced(B))}, forced(B), id="override"),
+        pytest.param({A: has(A, PAIR, 6), B: has(B, forced(B))}, forced(B), id="override, and owner is back"),
+        pytest.param(
+            {A: GuestReport(), B: has(B, forced(B)), C: has(C, replace(ALONE, term=9))}, forced(B, 11), id="discarded"
+        ),
+    ],
+)
+def test_plan_with_enough_hosts_unfreezes_guest(reports: dict[Host, GuestReport], expected: ClusterRecord) -> None:
+    assert decide(reports) == GuestPlan(SPEC, expected)
+
+
+RELINQUISHING = replace(has(B, FAILED_OVER, 7), never_ran=True)
+
+
+@pytest.mark.parametrize(
+    ("reports", "code", "hosts"),
+    [
+        ({A: has(A, PAIR), C: GuestReport()}, "recovery-incomplete", "beta"),
+        ({B: has(B, PAIR, 6)}, "recovery-incomplete", "alpha"),
+        ({C: has(C, BACKUP)}, "recovery-incomplete", "alpha and beta"),
+        ({A: has(A, PAIR), B: replace(has(B, PAIR), restored=True)}, "recovery-incomplete", "beta"),
+        ({B: RELINQUISHING}, "recovery-incomplete", "alpha"),
+        ({B: has(B, forced(B)), C: has(C, replace(ALONE, term=9))}, "recovery-incomplete", "alpha"),
+        ({A: has(A, ALONE), B: has(B, forced(B))}, "recovery-conflict", "alpha and beta"),
+        ({A: has(A, forced(A)), B: has(B, forced(B))}, "recovery-conflict", "alpha and beta"),
+    ],
+)
+def test_plan_without_proof_keeps_guest_frozen(reports: dict[Host, GuestReport], code: str, hosts: str) -> None:
+    planned = decide(reports)
+    assert planned
+    assert planned.frozen
+    assert (planned.frozen.code, hosts in planned.frozen.message) == (code, True)
+
+
+def test_plan_ignores_swap_that_only_restored_etcd_has_applied() -> None:
+    planned = decide({B: has(B, PAIR, 6)}, found=state(FAILED_OVER))
+    assert planned
+    assert (planned.record, planned.frozen is not None) == (PAIR, True)
+
+
+def test_plan_with_hosts_behind_backup_needs_backups_owner() -> None:
+    later = ClusterRecord(9, C.id, None, Cause.FAILOVER)
+    planned = decide({A: has(A, PAIR), B: has(B, PAIR)}, found=state(later))
+    assert planned
+    assert (planned.record, planned.frozen is not None) == (later, True)
+
+
+def test_plan_with_intact_etcd_changes_only_overrides_and_frozen_guests() -> None:
+    assert decide({A: has(A, PAIR, 6)}, found=state(PAIR), restored=False) is None
+    assert decide({B: has(B, forced(B))}, found=state(PAIR), restored=False) == GuestPlan(SPEC, forced(B))
+    assert decide({B: has(B, forced(B))}, found=state(forced(B)), restored=False) is None
+    frozen = replace(state(PAIR), frozen_guests={UUID: Problem("test", "Frozen.")})
+    assert decide({A: has(A, PAIR), B: has(B, PAIR)}, found=frozen, restored=False) == GuestPlan(SPEC, PAIR)
+
+
+def test_plan_without_any_spec_uses_running_domain_or_freezes() -> None:
+    assert decide({A: replace(has(A, ALONE), info=SPEC.info)}, None, state(None)) == GuestPlan(SPEC, ALONE)
+    planned = decide({A: has(A, ALONE)}, None, state(None))
+    assert planned
+    assert planned.frozen
+
+
+def test_plan_takes_specs_and_hosts_from_copies() -> None:
+    stopped, new = replace(SPEC, desired=Desired.STOPPED), example_host("delta", 4)
+    copy = ClusterState(hosts={A.id: A, new.id: new}, guests={UUID: Guest(replace(stopped, move_to=B.id), ALONE)})
+    evidence = Evidence(reports={A.id: HostReport()}, copies={A.id: copy})
+    assert recovery.plan(state(BACKUP), evidence, restored=True) == recovery.Plan(
+        copy.hosts, {UUID: GuestPlan(stopped, ALONE)}
+    )

@@ -1,0 +1,42 @@
+"""Which guest configurations are refused, tested against the output of the real xl.
+
+Each line of xl_configurations.jsonl has an xl.cfg(5) under "cfg", and under "json" what Debian's xl 4.17.5 printed for
+it: `xl -N create FILE`. "refused" is a part of the expected reason; "" means that the guest is accepted.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from checkpointd.hypervisor.xen.toolstack.eligibility import outdated_driver, problems, unsupported
+from checkpointd.hypervisor.xen.toolstack.xl import XlConfig
+from tests.support import DATA
+
+SAMPLES = [json.loads(line) for line in (DATA / "xl_configurations.jsonl").read_bytes().splitlines()]
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample["refused"] or "accepted")
+def test_configuration_from_real_xl_is_refused_only_if_unsupported(sample: dict[str, Any]) -> None:
+    found = [problem.message for problem in problems(XlConfig.of(json.dumps(sample["json"])))]
+    if sample["refused"]:
+        assert any(sample["refused"] in why for why in found), (sample["cfg"], found)
+    else:
+        assert found == [], sample["cfg"]
+
+
+def test_setting_of_later_release_is_refused_unless_off() -> None:
+    def config(value: object) -> dict[str, Any]:
+        build = {"b": value, "type.hvm": {"c": value}, "type.pvh": {"d": value}}
+        return {"c_info": {"a": value}, "b_info": build, "disks": [{"e": value}], "nics": [{"f": value}], "g": value}
+
+    for enabled in ("True", 1, [{"devid": 0}], "/dev/new"):
+        assert unsupported(config(enabled)) == tuple("abcdefg")
+    for disabled in ("False", 0, list[str]()):
+        assert unsupported(config(disabled)) == ()
+
+
+def test_driver_name_from_guest_has_no_control_characters() -> None:
+    assert outdated_driver(["XENBUS 8.1.0\x1b[2J\n\udcff"]) == "XENBUS 8.1.0[2J"

@@ -1,0 +1,225 @@
+"""ReplicaWorker: compressed parts, their reservations, and failures."""
+
+from __future__ import annotations
+
+import random
+import struct
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.ha.ownership import Ownership
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
+from checkpointd.native import DigestKey
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
+from checkpointd.secondary.receive.decompressor import DeltaBaseError
+from checkpointd.secondary.replica import NoSpaceError
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
+from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
+from checkpointd.wire.messages import Hello
+from tests.support.fakes.disk_writes import no_disks, no_record
+
+UUID = "11111111-2222-4333-8444-555555555555"
+NR_PFNS = 2048
+SEED = bytes(range(32))
+KEY = DigestKey(SEED)
+MIB = 1 << 20
+FRAME = 50  # pages
+TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 9)
+
+
+INFO = DomainInfo(UUID, 4, "web", NR_PFNS, NR_PFNS, "embedded", HostIdentity("b", 0, 0))
+
+
+def page_data_of(count: int, first: int = 0) -> bytes:
+    words = struct.pack(f"<{count}Q", *range(first, first + count))
+    data = random.Random(first).randbytes(count * 3500) + bytes(count * 596)
+    return record(RecordType.PAGE_DATA, struct.pack("<II", count, 0) + words + data)
+
+
+def compressed_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> CompressedPages:
+    """Compressed pages. `length` and `digest` are correct unless given."""
+    body = ZstdCodec().compress(page_data)
+    length = len(page_data) if length is None else length
+    return CompressedPages(CompressedPayload(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
+
+
+class Bench:
+    def __init__(self, limit: int) -> None:
+        self.budget = Budget(limit)
+        self.started: list[tuple[DomainInfo, DomainInfo]] = []  # the last arguments of set_guest() and start()
+        self.described: Any = None
+        restorer: Any = SimpleNamespace(
+            **dict.fromkeys(("start_context_check", "check_context", "cancel_context_check"), lambda *_: None),
+            set_guest=self.describe,
+            committed=lambda *_: None,
+            start=self.start,
+            discard=lambda: None,
+            purge=lambda _: None,
+        )
+        failover_log: Any = SimpleNamespace(records=SimpleNamespace(load=Ownership))
+        self.worker = ReplicaWorker(
+            self.budget, restorer, failover_log, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
+        )
+        self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
+        self.worker.start_session(self.hello, "192.0.2.1")
+        self.parts: list[Part] = []
+
+    def describe(self, info: DomainInfo, static_records: bytes) -> None:
+        self.described = info
+
+    def start(self, info: DomainInfo, replica: object, *, paused: bool) -> DomainInfo:
+        self.started.append((self.described, info))
+        return info
+
+    def part(self, epoch: int, number: int, first: int, count: int, *, final: bool, compressed: bool) -> Part:
+        """A part of slightly compressible pages, as the assembler returns it."""
+        records = [page_data_of(min(FRAME, first + count - at), at) for at in range(first, first + count, FRAME)]
+        part = Part(epoch, number, final, Reservation(self.budget), {CONTEXT: TAIL if final else b""})
+        if compressed:
+            part[COMPRESSED].extend(map(compressed_pages, records))
+        else:
+            part[PAGES].extend(records)
+        assert part.memory.resize(sum(map(len, records)))
+        self.parts.append(part)
+        return part
+
+    def close(self) -> None:
+        self.worker.drop(keep_pages=False)
+        for part in self.parts:
+            part.memory.release()
+        assert self.budget.used == 0
+
+
+@pytest.fixture
+def bench() -> Iterator[Bench]:
+    bench = Bench(6 * MIB)
+    yield bench
+    bench.close()
+
+
+def committed(bench: Bench) -> None:
+    first = bench.part(1, 0, 0, 8, final=True, compressed=False)
+    bench.worker.admit(first)
+    bench.worker.commit(first)
+    first.memory.release()
+
+
+@pytest.mark.parametrize("complete", [False, True])
+def test_start_uses_description_of_committed_epoch(bench: Bench, complete: bool) -> None:
+    """For example, a disk was detached between sessions, and the older memory still refers to it."""
+    committed(bench)
+    changed = replace(INFO, config={"disks": "none"})
+    bench.worker.start_session(replace(bench.hello, session=8, info=changed), "192.0.2.1")
+    if complete:
+        part = bench.part(2, 0, 0, 8, final=True, compressed=False)
+        bench.worker.admit(part)
+        bench.worker.commit(part)
+    bench.worker.start(2, paused=False)
+    was = changed if complete else INFO
+    assert bench.started == [(was, was.in_term(2))]
+
+
+@pytest.mark.parametrize("compressed", [False, True], ids=["plain", "compressed"])
+def test_compressed_precopy_part_fits_where_uncompressed_does(bench: Bench, compressed: bool) -> None:
+    """The compressed form is freed before the pages need memory. Otherwise the committed epoch would be dropped."""
+    committed(bench)
+    precopy = bench.part(2, 0, 0, 700, final=False, compressed=compressed)
+    bench.worker.admit(precopy)
+    precopy.memory.release()
+    assert bench.budget.used == 700 * 4096  # in the overlay
+
+
+def test_admit_after_no_space_can_be_repeated(bench: Bench) -> None:
+    committed(bench)
+    other = 2_300_000  # too much for both the part and what it is laid into
+    others = Reservation(bench.budget)
+    assert others.resize(other)
+    precopy = bench.part(2, 0, 0, 500, final=False, compressed=True)
+    with pytest.raises(NoSpaceError):
+        bench.worker.admit(precopy)
+    assert (len(precopy[COMPRESSED]), len(precopy[PAGES])) == (0, 500 // FRAME)
+    others.release()
+    bench.worker.admit(precopy)
+    precopy.memory.release()
+    assert bench.budget.used == 500 * 4096
+
+
+def test_admit_digest_mismatch_leaves_no_trace(bench: Bench) -> None:
+    """The second frame is corrupt. The decompressed pages of the first are discarded with the part."""
+    committed(bench)
+    part = bench.part(2, 0, 0, 8, final=False, compressed=True)
+    part[COMPRESSED].append(compressed_pages(page_data_of(3), digest=bytes([1] * 16)))
+    before = bench.worker.digests(0, 64)
+    with pytest.raises(DeltaBaseError, match="differ from the primary's"):
+        bench.worker.admit(part)
+    assert bench.worker.digests(0, 64) == before
+
+
+def test_prefetched_frame_is_decompressed_once(bench: Bench) -> None:
+    committed(bench)
+    part = bench.part(2, 0, 0, 8, final=True, compressed=True)
+    (arrived,) = part[COMPRESSED]
+    bench.worker.prefetch(8, 2, arrived)  # of another session
+    assert arrived.record is None
+    bench.worker.prefetch(7, 2, arrived)
+    made = arrived.record
+    assert made is not None
+    bench.worker.admit(part)
+    assert part[PAGES][-1] is made
+    bench.worker.commit(part)
+
+
+def test_digests_of_inaccessible_image_match_no_page(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier process may have left the image, so the primary must not assume that it is empty."""
+    monkeypatch.setattr(
+        "checkpointd.secondary.guest.worker.Replica", Mock(side_effect=NoSpaceError("too many open files"))
+    )
+    assert bench.worker.digests(0, 3) == b"\xff" * 48
+
+
+def test_prefetch_error_is_raised_by_admit(bench: Bench) -> None:
+    committed(bench)
+    part = bench.part(2, 0, 0, 8, final=True, compressed=True)
+    part[COMPRESSED][0] = bad = compressed_pages(page_data_of(3), length=8)
+    bench.worker.prefetch(7, 2, bad)
+    assert bad.record is None
+    with pytest.raises(DeltaBaseError, match="bytes, and the limit is 8"):
+        bench.worker.admit(part)
+
+
+def test_check_can_restore_reports_full_replica_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    nothing: Any = None
+    restorer: Any = SimpleNamespace(check_can_restore=lambda *_: None)
+    disk = ReplicaWorker(
+        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=tmp_path / "images", exporter=None
+    )
+    assert "Cannot access the replica directory" in str(disk.check_can_restore(INFO))
+    (tmp_path / "images").mkdir()
+    assert disk.check_can_restore(INFO) is None
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=MIB))
+    assert "is full" in str(disk.check_can_restore(INFO))
+
+
+def test_check_can_restore_reports_missing_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An embedded guest runs in its replica's memory, in which zero pages are not allocated."""
+    able: Any = SimpleNamespace(check_can_restore=lambda _: None)
+    nothing: Any = None
+    restorer = EmbeddedRestorer(able, nothing)
+    memory = ReplicaWorker(
+        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
+    )
+    memory.nbytes = 3 * MIB  # of the guest's 8
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 5 * MIB)
+    assert memory.check_can_restore(INFO) is None
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 4 * MIB)
+    assert "4 MiB of memory left, and the guest may need 5 MiB more" in str(memory.check_can_restore(INFO))
