@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import errno
 import logging
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.base import EndReason
-from checkpointd.native import TOO_MANY
+from checkpointd.hypervisor.base import Domain, EndReason
+from checkpointd.native import TOO_MANY, CaptureResult
 from checkpointd.native.write_log import WriteLogOverflowError
+from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
+from checkpointd.primary.memory.capture import Frame, MemoryCapture
+from checkpointd.primary.send import ReplicaDigests
+from checkpointd.primary.stats import PrimaryStats
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import (
@@ -22,19 +27,11 @@ from checkpointd.util.errors import (
     SplitBrainError,
     StateError,
 )
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import SyncedDisks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.hypervisor.base import Domain
-    from checkpointd.native import CaptureResult
-    from checkpointd.primary.disk.capture import DiskCapture
-    from checkpointd.primary.memory.capture import Frame, MemoryCapture
-    from checkpointd.primary.send import ReplicaDigests
-    from checkpointd.primary.stats import PrimaryStats
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.messages import SyncedDisks
 
 log = logging.getLogger(__name__)
 

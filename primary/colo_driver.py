@@ -3,36 +3,33 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.daemon.status import ColoStatus
 from checkpointd.daemon.units import format_duration
 from checkpointd.primary.colo import history, problems
 from checkpointd.primary.colo.mirror import MirrorThread
-from checkpointd.primary.colo.policy import ColoPolicy
 from checkpointd.primary.colo.pending_output import Releases
-from checkpointd.primary.machine import PrimaryState
+from checkpointd.primary.colo.policy import ColoPolicy
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import MAX_FILL, Trigger
+from checkpointd.primary.peer import SecondaryPeer
 from checkpointd.util import failpoints
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
 from checkpointd.wire import versions
-from checkpointd.wire.messages import ColoRequest
+from checkpointd.wire.control_client import ControlLink
+from checkpointd.wire.messages import ColoReport, ColoRequest
+from checkpointd.wire.mirror_client import MirrorLink
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.daemon.status import ColoStatus
     from checkpointd.devices.net.base import OutputBuffer
-    from checkpointd.primary.machine import PrimaryMachine
-    from checkpointd.primary.peer import SecondaryPeer
-    from checkpointd.util.clock import Clock
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.control_client import ControlLink
-    from checkpointd.wire.messages import ColoReport
-    from checkpointd.wire.mirror_client import MirrorLink
 
 log = logging.getLogger(__name__)
 

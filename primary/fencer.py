@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.ha.fencing.base import FenceTarget
+from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.ha.fencing.base import FenceTarget, HostFence
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.peer import SecondaryPeer
 from checkpointd.util.clock import MONOTONIC, Clock
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.daemon.config import PrimaryOptions
-    from checkpointd.ha.fencing.base import HostFence
-    from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.primary.peer import SecondaryPeer
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.control_client import ControlLink
+from checkpointd.util.problem import Problem
+from checkpointd.wire.control_client import ControlLink
 
 log = logging.getLogger(__name__)
 

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.agent_wake import wake_agent
-from checkpointd.daemon.config import PRIMARY_METRICS_BASE
+from checkpointd.daemon.config import PRIMARY_METRICS_BASE, PrimaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha import permits, start_gate
 from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.ha.ownership import Ownership, PeerAddress, Side
-from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError
-from checkpointd.hypervisor.base import EndReason, PeerEndpoint, UnsafeOptions
+from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError, OwnershipStore
+from checkpointd.hypervisor.base import Domain, DomainInfo, EndReason, Hypervisor, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.primary import managed
-from checkpointd.primary.machine.exit_status import NextAction
+from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
@@ -38,20 +40,11 @@ from checkpointd.util.errors import (
 )
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.sockets import Endpoint, is_loopback, new_context
+from checkpointd.wire.sockets import Context, Endpoint, is_loopback, new_context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from checkpointd.daemon.config import PrimaryOptions
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.ha.store import OwnershipStore
-    from checkpointd.hypervisor.base import Domain, DomainInfo, Hypervisor
-    from checkpointd.primary.machine.exit_status import ExitStatus
     from checkpointd.primary.service import PrimaryService
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.sockets import Context
 
 log = logging.getLogger(__name__)
 

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
+from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
+from checkpointd.ha.ownership import Ownership
 from checkpointd.util.errors import OwnershipError, UsageError
-
-if TYPE_CHECKING:
-    from checkpointd.daemon.config import PrimaryOptions
-    from checkpointd.ha.ownership import Ownership
 
 
 def engine_options(options: PrimaryOptions, record: Ownership, name: str) -> PrimaryOptions:

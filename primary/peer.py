@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from checkpointd.ha.fencing.base import Fence
+from checkpointd.hypervisor.base import Domain, HostIdentity
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.send import SendSession
+from checkpointd.primary.stats import PrimaryStats
 from checkpointd.wire import messages
 from checkpointd.wire.messages import SEED_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.ha.fencing.base import Fence
-    from checkpointd.hypervisor.base import Domain, HostIdentity
-    from checkpointd.primary.stats import PrimaryStats
 
 EXIT_CHECK_TIMEOUT = 1.0  # s; after a heartbeat timeout, the secondary's process has either exited already or will not
 

@@ -10,23 +10,28 @@ from __future__ import annotations
 import logging
 import queue
 import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
-from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
+from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain, HostIdentity
 from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.primary.checkpointer import Checkpointer
-from checkpointd.primary.colo_driver import ColoDriver
+from checkpointd.primary.colo.history import ColoEvent
 from checkpointd.primary.colo.problems import VM_LOST
+from checkpointd.primary.colo_driver import ColoDriver
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
 from checkpointd.primary.disk.content import ContentResponder
@@ -34,6 +39,7 @@ from checkpointd.primary.disk.monitor import VolumePathMonitor
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.policy import primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
@@ -43,26 +49,18 @@ from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.triggers import TriggerThread
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
+from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
+from checkpointd.wire.control_client import ControlLink
+from checkpointd.wire.mirror_client import MirrorLink
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
+    from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.devices.block.io_stall import Stall
     from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
-    from checkpointd.daemon.config import PrimaryOptions
-    from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.ha.fencing.base import Fence
-    from checkpointd.hypervisor.base import Domain, HostIdentity
-    from checkpointd.primary.colo.history import ColoEvent
-    from checkpointd.primary.machine.exit_status import ExitStatus
-    from checkpointd.util.clock import Clock
-    from checkpointd.util.problem import Problem
     from checkpointd.wire.bulk_client import BulkLink
-    from checkpointd.wire.control_client import ControlLink
-    from checkpointd.wire.mirror_client import MirrorLink
 
 
 log = logging.getLogger(__name__)

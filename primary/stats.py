@@ -7,14 +7,13 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.status import PrimaryDiskStatus
+from checkpointd.daemon.status import PrimaryDiskStatus, PrimaryStatus, ScrubStatus
 from checkpointd.daemon.units import format_size
+from checkpointd.native import CaptureResult, MappingStats
 from checkpointd.util.clock import MONOTONIC, Clock
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.daemon.status import PrimaryStatus, ScrubStatus
-    from checkpointd.native import CaptureResult, MappingStats
     from checkpointd.devices.net.base import OutputStats
 
 log = logging.getLogger(__name__)

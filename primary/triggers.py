@@ -6,15 +6,11 @@ import contextlib
 import os
 import select
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
 from checkpointd.primary.machine.events import CheckpointRequested
+from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.util.wake import Wake
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from checkpointd.primary.machine.scheduler import Trigger
 
 
 class TriggerThread:

@@ -5,17 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Callable, Iterable
+from typing import NoReturn
 
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, HypervisorError, OwnershipError, StateError
 from checkpointd.util.proc import is_this_boot
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 log = logging.getLogger(__name__)
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
@@ -17,10 +17,6 @@ from checkpointd.util.clock import Clock
 from checkpointd.util.proc import uptime_ns
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context, raise_file_limit
-
-if TYPE_CHECKING:
-    from checkpointd.daemon.config import SecondaryOptions
-
 
 STOP_MESSAGE = "the secondary exits once no guest depends on it"
 

@@ -5,36 +5,29 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import checkpointd
-from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.ha import start_rules
-from checkpointd.ha import containment
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.devices.net import shared_link
+from checkpointd.ha import containment, start_rules
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import Lineage
+from checkpointd.hypervisor.base import Hypervisor
 from checkpointd.hypervisor.capacity import Capacity, available_memory, measure
-from checkpointd.devices.net import shared_link
-from checkpointd.secondary.guest.context import ReplicaFacts
+from checkpointd.secondary.guest.context import ReplicaFacts, ServerLink
 from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.replica import DISK_RESERVE
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError, HypervisorError, SplitBrainError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.messages import CheckReply, FenceStatus, hex_words
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.hypervisor.base import Hypervisor
-    from checkpointd.secondary.guest.context import ServerLink
-    from checkpointd.wire.frames import Header
-    from checkpointd.wire.messages import CheckRequest
-    from checkpointd.wire.server import Peer
+from checkpointd.wire.frames import Header
+from checkpointd.wire.messages import CheckReply, CheckRequest, FenceStatus, hex_words
+from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
 

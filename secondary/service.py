@@ -12,6 +12,7 @@ import json
 import logging
 import queue
 from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -21,18 +22,23 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from checkpointd.daemon import history
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.daemon.crash_report import CrashReport
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.crash_report import CrashReport, EventTrace
+from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
-from checkpointd.ha import start_rules
-from checkpointd.ha import containment, permits
-from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha import containment, permits, start_rules
 from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import Lineage, Ownership
+from checkpointd.ha.fencing.base import Fence
+from checkpointd.ha.ownership import FailoverRecord, Lineage, Ownership
+from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
 from checkpointd.hypervisor.capacity import secondary_vm_memory
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
 from checkpointd.secondary.guest.context import DriverContext, GuardedLink, ReplicaFacts
 from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
 from checkpointd.secondary.guest.fencer import create_fence, fence_scope
@@ -40,41 +46,29 @@ from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.quarantine import Backoff, Quarantine
 from checkpointd.secondary.guest.switchover import reply_from_record
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.preflight import PreflightResponder
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
-from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.util import codec, failpoints
+from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, UsageError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify
 from checkpointd.wire import messages
-from checkpointd.wire.frames import FrameError
-from checkpointd.wire.server import ReplicationServer
+from checkpointd.wire.frames import FrameError, Header
+from checkpointd.wire.messages import Message
+from checkpointd.wire.server import Peer, ReplicationServer
+from checkpointd.wire.sockets import Context
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.daemon.crash_report import EventTrace
-    from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import SecondaryMetrics
-    from checkpointd.ha.containment import VolumeProbe
-    from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
-    from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
-    from checkpointd.util.clock import Clock
-    from checkpointd.wire.frames import Header
     from checkpointd.wire.keys import KeyStore
-    from checkpointd.wire.messages import Message
-    from checkpointd.wire.server import Peer
-    from checkpointd.wire.sockets import Context
 
 
 log = logging.getLogger(__name__)

@@ -6,10 +6,12 @@ The comment on each field of the status classes is its description in the refere
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from pathlib import Path
+from typing import Annotated, Any, Final, TypeVar
 
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
@@ -20,10 +22,6 @@ from checkpointd.util import codec, selector
 from checkpointd.util.codec import serializable
 from checkpointd.util.errors import CheckpointdError, DaemonError, NoSuchDomainError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
 
 SCHEMA: Final = 3  # of `status --json`; increases when a field is removed or changes its meaning
 PARALLEL_QUERIES: Final = 8  # so that a daemon that hangs does not delay the others

@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.admin import daemons, ownership_overrides
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha.ownership import Side
 from checkpointd.util.errors import OwnershipError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.daemon.registry import DaemonEntry
 
 
 def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> ownership_overrides.OverrideReport:

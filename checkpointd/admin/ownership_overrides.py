@@ -8,19 +8,20 @@ from __future__ import annotations
 
 import shlex
 import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from checkpointd.daemon.history import utc
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
-from checkpointd.daemon.history import utc
-from checkpointd.ha import start_rules
-from checkpointd.ha import permits, start_gate
+from checkpointd.ha import permits, start_gate, start_rules
+from checkpointd.ha.containment import VolumeProbe
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Ownership, Side, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Side, VolumeContent, VolumeRecord
 from checkpointd.ha.store import DamagedRecordError, OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.main import lock_guest
 from checkpointd.secondary.disk.recovery import recover
@@ -29,13 +30,6 @@ from checkpointd.util import selector
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import OwnershipError, UsageError, VolumeError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from checkpointd.ha.containment import VolumeProbe
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 NOT_RUN_SINCE_HANDOVER = "that the other host has not run the guest since the switchover. Its writes there are lost"
 

@@ -10,20 +10,18 @@ import socket
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.admin import daemons
 from checkpointd.daemon import history
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha.store import has_primary
 from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, OwnershipError, UsageError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from checkpointd.daemon.registry import DaemonEntry
 
 POLL: Final = 0.02  # s between two queries; a switchover of a small guest takes a few times as long
 # s; how long the command waits for the secondary to start the guest and for the old domain to be destroyed. Without a

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
 from checkpointd.daemon import options
 from checkpointd.daemon.config import AgentOptions
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Run this host's part of the cluster: start the secondary and the primaries, fail guests over, and choose their standbys.

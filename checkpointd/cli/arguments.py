@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 from uuid import UUID
 
 from checkpointd.cli.stdio import print_error
 from checkpointd.daemon import paths
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    import argparse
 
 # These commands fall back to the default directories if the configuration file is invalid, because they only report or
 # resume a suspended guest. Any other command could act on the records of the wrong directory.

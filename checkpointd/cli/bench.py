@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+import argparse
 from functools import partial
-from typing import TYPE_CHECKING
 
 from checkpointd.admin.bench import compare_downtime, domain, runner
 from checkpointd.admin.bench.guest import Target
 from checkpointd.cli import arguments
-
-if TYPE_CHECKING:
-    import argparse
 
 SCENARIOS = {"domain": domain, "remus": compare_downtime}
 DESCRIPTION = """\

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import argparse
 import json
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
@@ -12,9 +14,6 @@ from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 
 if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterator, Sequence
-
     from checkpointd.primary.preflight.result import CheckResult
 
 SCHEMA = 2  # of --json; increases when a field is removed or changes its meaning
@@ -42,7 +41,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     parsed = options.load(PrimaryOptions, args)
-    from checkpointd.primary.preflight.gather import gather  # imported late, so that invalid options are reported quickly
+    from checkpointd.primary.preflight.gather import (
+        gather,  # imported late, so that invalid options are reported quickly
+    )
     from checkpointd.primary.preflight.local_checks import exit_code, run_checks
 
     defaults = PrimaryOptions()

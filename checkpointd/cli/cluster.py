@@ -8,11 +8,11 @@ from os import environ, geteuid
 from pathlib import Path
 from typing import Final
 
+from checkpointd.admin.cluster import hosts, recovery
+from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster import etcd, rpc
-from checkpointd.admin.cluster import hosts, recovery
-from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cluster.local import services
 from checkpointd.cluster.local.services import AGENT_UNIT
 from checkpointd.cluster.membership import Membership

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -13,9 +15,6 @@ from checkpointd.cli.stdio import printable
 from checkpointd.daemon.units import parse_duration
 
 if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterator
-
     from checkpointd.admin.cluster.guest_commands import Operations
 
 LOG_PROGRESS_EVERY: Final = 5.0  # s between two lines of progress if the output is no terminal

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.cli import colo_status
@@ -9,8 +10,6 @@ from checkpointd.cli.stdio import printable
 from checkpointd.cli.tables import WIDTH, duration, table, wrapped
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary
 
 HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "LAG")

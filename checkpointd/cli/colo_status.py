@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from checkpointd.cli.tables import WIDTH, duration, table
-from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.status import ColoStatus, GuestStatus, PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from checkpointd.daemon.status import ColoStatus, GuestStatus
 
 DESCRIPTION: Final = """\
 Guests in COLO mode also have a row in a second table. Its counters start with the primary.

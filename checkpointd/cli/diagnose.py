@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import io
 import json
 import os
@@ -15,10 +16,11 @@ import sys
 import tarfile
 import time
 import tomllib
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd import __version__
 from checkpointd.admin import daemons
@@ -28,10 +30,6 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.units import BadValueError, format_size
 from checkpointd.util import codec
 from checkpointd.util.proc import is_trusted
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Iterable, Iterator
 
 DESCRIPTION = """\
 Collect the data for a bug report in one archive: versions, configuration, status, history, logs, and the messages of

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
 from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
 from checkpointd.daemon.agent_wake import wake_agent
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Discard this host's copy of a guest: its disks here, and any replica of its memory. Run it on the host that loses a

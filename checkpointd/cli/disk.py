@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING
 from uuid import UUID
 
 from checkpointd.cli import arguments
 from checkpointd.ha import start_rules
 from checkpointd.ha.store import OwnershipStore
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Manage the volumes that hold the disks of guests on this host.

@@ -5,10 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.admin import daemons
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
@@ -21,12 +24,6 @@ from checkpointd.util.errors import (
     UsageError,
     VolumeSizeError,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from checkpointd.daemon import registry
 
 RENEW: Final = 1.0  # s between two renewals of a freeze, whose lease is 5 s
 CAPACITY_TIMEOUT: Final = 6.0  # s; the secondary measures its volumes every 2 s, and reports with the next heartbeat

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import argparse
+from typing import Final
 
 from checkpointd.cli import cluster_commands
 from checkpointd.daemon.units import format_duration, parse_duration
-
-if TYPE_CHECKING:
-    import argparse
 
 SHUTDOWN_TIMEOUT: Final = parse_duration("5m")  # ns; a guest may first need a copy to a new standby
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
-from checkpointd.cli import arguments
 from checkpointd.admin.cluster.overrides import override
-
-if TYPE_CHECKING:
-    import argparse
+from checkpointd.cli import arguments
 
 DESCRIPTION = """\
 Start a guest from its replica on this host, without fencing. Run it on the secondary's host.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import mmap
 import sys
 from pathlib import Path
@@ -12,14 +13,11 @@ from checkpointd.cli import arguments
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
 from checkpointd.daemon.options import integer
-from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason
 from checkpointd.util import selector
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, NoSuchDomainError, UsageError
 
 if TYPE_CHECKING:
-    import argparse
-
-    from checkpointd.hypervisor.base import DomainInfo
     from checkpointd.hypervisor.embedded.replay import MemoryDiff, ReplayedGuest
 
 DIFFERS = 1  # exit code of --compare

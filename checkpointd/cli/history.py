@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import sys
+from collections.abc import Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import history
+from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.units import SECOND
 from checkpointd.util import selector
 from checkpointd.util.errors import StateError
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Sequence
-
-    from checkpointd.daemon.history import StateChange
 
 SCHEMA = 1
 SAME_OUTAGE = 5.0  # s between two agents' records of one event: more than two polls

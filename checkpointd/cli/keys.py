@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+import argparse
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
 from checkpointd.util.errors import KeyFileError
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Sequence
 
 DESCRIPTION = """\
 Each host has one key, and accepts only peers whose public key it trusts.

@@ -12,15 +12,13 @@ import importlib
 import inspect
 import signal
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from checkpointd import __version__
 from checkpointd.cli import stdio
 from checkpointd.cli.arguments import apply_configuration
 from checkpointd.util import errors
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 COMMANDS = {
     "protect": "protect a guest with the cluster, or change its options",

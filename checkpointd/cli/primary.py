@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
-from typing import TYPE_CHECKING
 
 from checkpointd.cli.progress import Progress
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Protect a guest on this host. At a fixed interval, the primary briefly suspends the guest, copies its changes since the

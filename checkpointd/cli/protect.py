@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.cli import cluster_commands
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 # The options of the primary that can differ between the guests of a cluster. The agent sets or forbids the others.
 PER_GUEST: Final = (

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
 from checkpointd.cli import arguments
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Resume a guest that a dead engine left suspended.

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+import argparse
 import re
 import textwrap
-from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    import argparse
 
 WIDTH = 100  # columns
 

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
-from typing import TYPE_CHECKING
 
 from checkpointd.cli import arguments
 from checkpointd.cli.progress import progress_bar
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Save a running guest to FILE. Its memory is copied while it runs, and one final pause copies the rest. By default the

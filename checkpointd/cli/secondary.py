@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
 from checkpointd.daemon import options
 from checkpointd.daemon.config import SecondaryOptions
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Keep replicas of any number of guests. When a primary's heartbeats stop, fence it, and resume its guest here from the

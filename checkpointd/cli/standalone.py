@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
-from checkpointd.cli import arguments
 from checkpointd.admin.cluster.overrides import override
-
-if TYPE_CHECKING:
-    import argparse
+from checkpointd.cli import arguments
 
 DESCRIPTION = """\
 Let a guest continue or boot on this host without its peer. Run it on the guest's host.

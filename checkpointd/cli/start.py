@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
 from checkpointd.cli import cluster_commands
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Boot a guest of the cluster that was shut down or destroyed, and wait until it is protected. It boots from its disks on

@@ -5,34 +5,32 @@ checkpointd.admin.daemons and checkpointd.cluster.summary define the JSON.
 
 from __future__ import annotations
 
+import argparse
 import json
 import shutil
 import socket
 import sys
 import time
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.admin import daemons
+from checkpointd.admin.daemons import HostOverview, UnservedGuest
 from checkpointd.cli import arguments, cluster_status, colo_status
 from checkpointd.cli.stdio import printable
 from checkpointd.cli.tables import WIDTH, duration, table, wrapped
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import utc
-from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, PrimaryStatus, ReplicaDiskStatus, ReplicaStatus
 from checkpointd.daemon.units import MINUTE, SECOND, format_size, parse_duration
 from checkpointd.util import codec, selector
 from checkpointd.util.errors import NoSuchDomainError, ProtectionLostError
 
 if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Iterator, Sequence
-
-    from checkpointd.admin.daemons import HostOverview, UnservedGuest
     from checkpointd.admin.cluster.client import ClusterClient
     from checkpointd.cluster.summary import ClusterSummary
-    from checkpointd.daemon.status import GuestStatus, PrimaryDiskStatus, ReplicaDiskStatus
 
     Row = dict[str, str]  # cells by column head
 

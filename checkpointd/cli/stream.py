@@ -6,23 +6,19 @@ added without that.
 
 from __future__ import annotations
 
+import argparse
 import json
 import sys
 from collections import Counter
-from typing import TYPE_CHECKING
 
-from checkpointd.wire.stream import file_io
-from checkpointd.wire.stream import bodies
+from checkpointd.util.errors import StreamError
+from checkpointd.wire.stream import bodies, file_io
 from checkpointd.wire.stream.convert import Converter
 from checkpointd.wire.stream.libxl import LibxlHeader, LibxlType, XlHeader
 from checkpointd.wire.stream.reader import BrokenStreamError, Content, Record, StreamReader
 from checkpointd.wire.stream.records import PFN_MASK, DomainHeader, DomainType, ImageHeader, Layer, PageType, RecordType
 from checkpointd.wire.stream.verify import Shape, Verifier, VerifyReport, verify
 from checkpointd.wire.stream.writer import encode
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    import argparse
 
 SCHEMA = 1
 RUNS_SHOWN = 8  # runs of pfns shown of one record; scattered pages make hundreds

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
+from pathlib import Path
 
 from checkpointd.admin import switchover
 from checkpointd.cli import arguments, cluster_commands
 from checkpointd.cluster.membership import Membership
 from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.util import selector
-
-if TYPE_CHECKING:
-    import argparse
-    from pathlib import Path
 
 DESCRIPTION = """\
 Move a protected guest to the host that has its replica, with its memory, its disks and its open connections.

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import textwrap
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 from checkpointd.cli.stdio import printable
 from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 WIDTH: Final = 100  # columns
 MIN_NAME_WIDTH: Final = 8  # columns

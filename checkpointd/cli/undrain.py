@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
 from checkpointd.cli import cluster_commands
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Let a drained host be a standby again. Unprotected guests are copied to it. No guest moves back by itself: use

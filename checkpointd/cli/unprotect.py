@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import argparse
 
 from checkpointd.cli import cluster_commands
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Take a guest out of the cluster. It keeps running on its host, without checkpoints. The cluster no longer boots, moves

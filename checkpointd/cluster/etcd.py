@@ -15,9 +15,11 @@ import json
 import socket
 import ssl
 import time
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from pathlib import Path
+from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
 
 from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
@@ -25,10 +27,6 @@ from checkpointd.util.closing import Closing
 from checkpointd.util.codec import one_line, serializable
 from checkpointd.util.errors import ClusterError, UsageError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from pathlib import Path
 
 CLIENT_PORT: Final = 2379
 TIMEOUT: Final = 1.0  # s per member; a request takes tens of milliseconds, and a failover may be waiting for it

@@ -18,27 +18,24 @@ import math
 import queue
 import threading
 import time
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import zmq
 
 from checkpointd import __version__
 from checkpointd.cluster.reports import HostReport
+from checkpointd.cluster.schema import Host
 from checkpointd.daemon.control import ERROR_CLASSES
+from checkpointd.ha.cluster_record import HostId
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, UsageError, WireError
 from checkpointd.util.wake import Wake
 from checkpointd.wire import sockets
+from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.zap import Authenticator
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
-
-    from checkpointd.cluster.schema import Host
-    from checkpointd.ha.cluster_record import HostId
-    from checkpointd.wire.keys import KeyPair
 
 log = logging.getLogger(__name__)
 

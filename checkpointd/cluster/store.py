@@ -13,25 +13,21 @@ import os
 import secrets
 import tempfile
 import threading
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from checkpointd.cluster import etcd
 from checkpointd.cluster.etcd import Clause, EtcdClient, EtcdError, ForeignClusterError, MemberHealth
+from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host, Identity
-from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.ha.cluster_record import ClusterRecord, HostId
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from checkpointd.cluster.membership import Membership
-    from checkpointd.ha.cluster_record import HostId
 
 log = logging.getLogger(__name__)
 

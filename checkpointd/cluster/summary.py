@@ -7,24 +7,17 @@ classes is its description in the reference manual.
 from __future__ import annotations
 
 import shlex
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState
-from checkpointd.cluster.schema import Desired, Drain
-from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
-from checkpointd.ha.cluster_record import Cause
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaReport, ReplicaState
+from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest
+from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
 from checkpointd.util.codec import serializable
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Mapping, Sequence
-
-    from checkpointd.cluster.reports import HostReport, ReplicaReport
-    from checkpointd.cluster.schema import ClusterState, Guest
-    from checkpointd.daemon.status import GuestStatus
-    from checkpointd.ha.cluster_record import ClusterRecord, HostId
 
 # The states of a replica with which the standby can still take the guest over.
 _TAKING_OVER: Final = (ReplicaState.PEER_LOST, ReplicaState.CLAIMING, ReplicaState.CLAIMED, ReplicaState.PROMOTING)

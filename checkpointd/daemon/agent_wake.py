@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.daemon import paths
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import short_socket_path
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _NAME: Final = "agent.wake"
 

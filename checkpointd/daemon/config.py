@@ -9,8 +9,10 @@ value within them is sensible.
 from __future__ import annotations
 
 import argparse
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, ClassVar
+from pathlib import Path
+from typing import ClassVar
 
 from checkpointd.daemon import paths
 from checkpointd.daemon.options import (
@@ -35,12 +37,7 @@ from checkpointd.daemon.options import (
     text_value,
     uuid_value,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from checkpointd.util.fence_device import FenceDevice
+from checkpointd.util.fence_device import FenceDevice
 
 CONTROL_PORT = 10946
 BULK_PORT = 10947

@@ -19,6 +19,7 @@ import socket
 import struct
 import threading
 import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -31,8 +32,6 @@ from checkpointd.util.errors import CheckpointdError, DaemonError, StateError, U
 from checkpointd.util.fs import short_socket_path
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
     from checkpointd.daemon.registry import DaemonEntry
 
     Handlers = Mapping[str, Callable[..., Any]]

@@ -8,16 +8,14 @@ import logging
 import time
 import traceback
 from collections import deque
-from typing import TYPE_CHECKING, Self
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Self
 
 from checkpointd import __version__
 from checkpointd.daemon.history import utc
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
 
 log = logging.getLogger(__name__)
 

@@ -15,14 +15,11 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,10 @@ import logging
 import socket
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 from prometheus_client import CONTENT_TYPE_LATEST
@@ -23,9 +24,6 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from checkpointd import __version__
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, DaemonError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 log = logging.getLogger(__name__)
 

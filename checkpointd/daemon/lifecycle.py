@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -12,8 +13,6 @@ from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.daemon.registry import Registration
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from checkpointd.daemon.config import DaemonOptions
 
 log = logging.getLogger(__name__)

@@ -12,12 +12,9 @@ import os
 import queue
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from logging.handlers import QueueHandler
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 QUEUE_LIMIT = 10_000  # records; at 200 bytes a record some 2 MB, minutes of a busy daemon's log
 CLOSE_TIMEOUT = 2.0  # s; how long a blocked stderr may delay an exit

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from prometheus_client import (
@@ -21,6 +22,7 @@ from prometheus_client import (
     Gauge,
     Histogram,
     Info,
+    Metric,
     ProcessCollector,
     Summary,
     generate_latest,
@@ -33,12 +35,8 @@ from checkpointd.daemon.status_snapshot import Status, StatusSnapshot, is_protec
 from checkpointd.wire.messages import Divergence
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from prometheus_client import Metric
-
-    from checkpointd.native import CaptureResult, MappingStats
     from checkpointd.devices.net.base import OutputStats
+    from checkpointd.native import CaptureResult, MappingStats
 
 
 # Buckets in seconds. The phases of a pause take tens of microseconds, the pause itself 0.5 ms to 1 s. Steps of 2 to 2.5

@@ -15,19 +15,16 @@ import os
 import re
 import shlex
 import tomllib
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv6Address
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol, TypeVar
 
 from checkpointd.daemon import fence_tables, paths
 from checkpointd.daemon.units import BadValueError, format_duration, format_size, parse_duration, parse_size
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-
-    from checkpointd.util.fence_device import FenceDevice
+from checkpointd.util.fence_device import FenceDevice
 
 ENVIRONMENT_PREFIX = "CHECKPOINTD_"
 # Variables with that prefix that are not options: failpoints, invariants, the SIMD implementation, and the environment

@@ -9,14 +9,12 @@ from __future__ import annotations
 import os
 import stat
 import tomllib
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.util.errors import StateError, UsageError
 from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 CONFIG_FILE = Path("/etc/checkpointd.toml")
 CONFIG_VARIABLE = "CHECKPOINTD_CONFIG"

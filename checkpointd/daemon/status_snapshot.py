@@ -7,12 +7,10 @@ readiness check and each scrape read one snapshot, so none of them shows a part 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Generic, Protocol, Self, TypeVar
+from typing import Final, Generic, Protocol, Self, TypeVar
 
 from checkpointd.daemon.status import INACTIVE_STATES, PROTECTED_STATES, GuestStatus
-
-if TYPE_CHECKING:
-    from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem
 
 Status = TypeVar("Status", bound=GuestStatus)
 

@@ -13,19 +13,20 @@ state directory is lost.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from checkpointd.devices.block.tracking.write_evidence import NO_EVIDENCE, Integrity
-from checkpointd.ha.ownership import TRACKED, VolumeContent, origin_of
+from checkpointd.devices.block.tracking.write_evidence import (
+    NO_EVIDENCE,
+    ContentReport,
+    Extents,
+    Integrity,
+    VolumeEvidence,
+)
+from checkpointd.ha.ownership import TRACKED, Lineage, Ownership, VolumeContent, origin_of
 from checkpointd.util.domain_info import GENERATIONS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents, VolumeEvidence
-    from checkpointd.ha.ownership import Lineage, Ownership
 
 
 class Verdict(StrEnum):

@@ -12,13 +12,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.ha.ownership import FailoverPhase
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_this_boot
 
 if TYPE_CHECKING:
-    from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.ha.store import OwnershipStore
 
 log = logging.getLogger(__name__)

@@ -17,20 +17,16 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId, StoredRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from checkpointd.ha.cluster_record import HostId
 
 # Added to the term when an operator overrides the peer. The peer may take term n + 1 by a failover, so this is 2.
 OVERRIDE_TERM_STEP: Final = 2

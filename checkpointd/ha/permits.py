@@ -8,19 +8,17 @@ as this host is the owner.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.cluster_record import ClusterRecord, HostId
+from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import make_private_directory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from checkpointd.ha.cluster_record import ClusterRecord, HostId
-    from checkpointd.ha.ownership import PeerAddress
     from checkpointd.ha.store import OwnershipStore
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -17,22 +18,17 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.devices.block import volume as volumes
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import INTACT, ContentReport, Extents, Integrity, Reading
-from checkpointd.ha import start_rules
-from checkpointd.ha import permits
-from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.ha import permits, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import FailoverPhase, VolumeContent, VolumeRecord
-from checkpointd.util.domain_info import identity_of
+from checkpointd.ha.ownership import FailoverPhase, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.util.domain_info import DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
     from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
-    from checkpointd.util.domain_info import DomainInfo
 
 CONNECT_TIMEOUT: Final = 3.0  # s; a host that is reachable accepts or refuses within one round trip
 REPLY_TIMEOUT: Final = 5.0  # s; the secondary reads a few MiB and lists its domains

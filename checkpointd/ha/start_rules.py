@@ -7,19 +7,15 @@ So every uncertain case is refused. containment.py compares the two hosts' copie
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha.containment import Comparison, Reason, Verdict, VolumeProbe
-from checkpointd.ha.ownership import TRACKED, Side
+from checkpointd.ha.ownership import TRACKED, Ownership, Side
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from checkpointd.ha.ownership import Ownership
 
 
 class RefusalCode(StrEnum):

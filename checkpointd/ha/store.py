@@ -16,24 +16,20 @@ import logging
 import os
 import time
 import uuid as uuids
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.devices.block.statx import file_id
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.util import codec
-from checkpointd.util.atomic import REAL, fsync_directory, make_directory, put
+from checkpointd.util.atomic import REAL, FileSystem, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import lock_failed
 from checkpointd.util.high_water import HighWaterMark
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from checkpointd.util.atomic import FileSystem
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,11 @@ marked `embedded_only`.
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 # Re-exported for the users of this interface.
@@ -19,27 +23,22 @@ from checkpointd.util.domain_info import DomainState as DomainState
 from checkpointd.util.domain_info import EndReason as EndReason
 from checkpointd.util.domain_info import HostIdentity as HostIdentity
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    import threading
-    from collections.abc import Callable, Mapping, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
+    from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.devices.block.io_stall import Stall
     from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.devices.block.overlay import DiskOverlay
     from checkpointd.devices.block.tracking.tracker import Tracker
-    from checkpointd.daemon.status import WarmDomainStatus
+    from checkpointd.devices.net.base import OutputBuffer
+    from checkpointd.devices.net.packets import Packet
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.native import Bitmap
     from checkpointd.native.write_log import WriteLog
-    from checkpointd.devices.net.base import OutputBuffer
-    from checkpointd.devices.net.packets import Packet
-    from checkpointd.util.problem import Problem
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import End, Invalidate
     from checkpointd.wire.sockets import Endpoint

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from checkpointd.hypervisor.base import UnsafeOptions
+from checkpointd.hypervisor.base import Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.xen.core import versions
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import Hypervisor
 
 
 def choose_hypervisor(wanted: str, run_dir: Path, namespace: str, allow: UnsafeOptions | None = None) -> Hypervisor:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util import selector
 from checkpointd.util.errors import NoSuchDomainError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
     from checkpointd.daemon.config import PrimaryOptions
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 
 class DomainKey(NamedTuple):

@@ -7,12 +7,10 @@ OSError, with the verifier's log, if the kernel rejects the program.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from checkpointd.native.library import ffi, lib
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 MARK: Final = lib.CK_REDIRECT_MARK  # the packet mark that tap_egress_program() requires
 _LOG_SIZE: Final = 4096  # bytes; the verifier logs about 50 per instruction, and a program has about a dozen

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
@@ -15,8 +16,6 @@ from checkpointd.util.errors import HypervisorError, NativeError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from _typeshed import WriteableBuffer
 
     from checkpointd._native import CData

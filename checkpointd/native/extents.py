@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.native.library import ffi, lib
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from _typeshed import ReadableBuffer
 
 _U64_MAX: Final = (1 << 64) - 1

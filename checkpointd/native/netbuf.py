@@ -65,8 +65,8 @@ class NetBuffer:
         lib.ck_netbuf_set_mirror(self._netbuf, -1 if fd is None else fd)
 
     def set_capture(self, name: str, fd: int | None) -> None:
-        """Close the capture socket of an interface, if any, and take ownership of `fd` (devices/net/packet_socket.py). Its
-        frames are mirrored as input. Raises KeyError.
+        """Close the capture socket of an interface, if any, and take ownership of `fd` (devices/net/packet_socket.py).
+        Its frames are mirrored as input. Raises KeyError.
         """
         lib.ck_netbuf_set_capture(self._netbuf, self._numbers[name], -1 if fd is None else fd)
 

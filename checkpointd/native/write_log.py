@@ -5,14 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import struct
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.native.library import ffi, lib
 from checkpointd.util.errors import NativeError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
     from checkpointd._native import CData
 
 REGION_BYTES: Final = int(lib.CK_REGION_BYTES)  # the granularity at which the last write to a disk is tracked

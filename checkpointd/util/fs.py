@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.util.errors import StateError, UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 # On these file systems even overwriting part of a file may allocate space.
 _COPY_ON_WRITE: Final = ("btrfs", "zfs", "bcachefs")

@@ -5,12 +5,9 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from checkpointd.util.closing import Closing
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _NLM_F_REQUEST, _NLM_F_ACK, NLM_F_DUMP = 0x1, 0x4, 0x300
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3

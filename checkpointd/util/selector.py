@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from collections.abc import Iterable
+from typing import Final, Protocol, TypeVar
 
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 

@@ -9,14 +9,11 @@ import select
 import subprocess
 import sys
 import threading
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
 
 log = logging.getLogger(__name__)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
@@ -12,26 +13,24 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from checkpointd.util.errors import WireError
+from checkpointd.util.problem import Problem
 from checkpointd.wire import connect_errors
 from checkpointd.wire.frames import (
     BULK_PAYLOAD_MAX,
     FLAG,
     HEADER_BYTES,
+    BytesLike,
     Channel,
     FrameError,
+    Header,
     Kind,
     pack_message,
     unpack_message,
 )
-from checkpointd.wire.sockets import BULK, is_readable, monitored_dealer, next_event
+from checkpointd.wire.sockets import BULK, Context, Endpoint, Socket, is_readable, monitored_dealer, next_event
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.frames import BytesLike, Header
     from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.sockets import Context, Endpoint, Socket
 
 # Bytes that may be in flight: sent, but not confirmed. This fills a link of 1 Gb/s with a round trip of 130 ms, and
 # bounds the data that is wasted when a part is aborted.

@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import zstandard
 
-from checkpointd.wire.frames import BULK_PAYLOAD_MAX, NO_DIGEST, FrameError
-
-if TYPE_CHECKING:
-    from checkpointd.wire.frames import BytesLike
+from checkpointd.wire.frames import BULK_PAYLOAD_MAX, NO_DIGEST, BytesLike, FrameError
 
 _HEAD: Final = struct.Struct("<16sIIII")
 DELTA: Final = 1  # flag: some pages are encoded as differences from the secondary's copy

@@ -6,26 +6,33 @@ import logging
 import math
 import threading
 from collections import deque
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import zmq
 
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import WireError
+from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
 from checkpointd.wire import connect_errors
 from checkpointd.wire.frames import FrameError
-from checkpointd.wire.messages import Hello, encode
+from checkpointd.wire.messages import FromPrimary, Hello, Message, encode
 from checkpointd.wire.session import ControlSession, LoopProgress
-from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, CONTROL, is_readable, monitored_dealer, next_event
+from checkpointd.wire.sockets import (
+    CLIENT_HANDSHAKE_MS,
+    CONNECT_MS,
+    CONTROL,
+    Context,
+    Endpoint,
+    Socket,
+    is_readable,
+    monitored_dealer,
+    next_event,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.util.problem import Problem
     from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.messages import FromPrimary, Message
-    from checkpointd.wire.sockets import Context, Endpoint, Socket
 
 log = logging.getLogger(__name__)
 

@@ -6,15 +6,13 @@ Pure. The only exception is FrameError, whatever the input, and it names the fie
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from checkpointd.util.errors import WireError
 from checkpointd.wire import versions
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 BytesLike: TypeAlias = bytes | bytearray | memoryview
 

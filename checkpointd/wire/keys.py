@@ -18,8 +18,10 @@ import re
 import secrets
 import stat
 import struct
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 import zmq
 from zmq.utils import z85
@@ -27,10 +29,6 @@ from zmq.utils import z85
 from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import KeyFileError
 from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from pathlib import Path
 
 _TITLE: Final = "checkpointd key file 1"
 _FILE_MAX: Final = 4096  # bytes; a pair has under 200

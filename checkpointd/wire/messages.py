@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
@@ -48,6 +48,7 @@ from checkpointd.wire.frames import (
     REGIONS_MAX,
     U32_MAX,
     U64_MAX,
+    BytesLike,
     Channel,
     FrameError,
     Header,
@@ -56,11 +57,6 @@ from checkpointd.wire.frames import (
     unpack_message,
 )
 from checkpointd.wire.resync_state import ResumePoint
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from checkpointd.wire.frames import BytesLike
 
 SEED_BYTES: Final = 32
 STATIC_RECORDS_MAX: Final = 128 << 10  # bytes; a PVH guest has under 4 KiB, mostly CPUID

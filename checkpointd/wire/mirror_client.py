@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import zmq
 
 from checkpointd.wire.frames import FLAG, U32_MAX, Channel, Header, Kind, Vouch, pack_message, unpack_message
-from checkpointd.wire.sockets import BULK, dealer
+from checkpointd.wire.sockets import BULK, Context, Endpoint, Socket, dealer
 
 if TYPE_CHECKING:
     from checkpointd.wire.control_client import ControlLink
     from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.sockets import Context, Endpoint, Socket
 
 
 class Volume(NamedTuple):

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -14,15 +15,11 @@ import zmq
 from checkpointd.util.errors import WireError
 from checkpointd.wire import connect_errors, versions
 from checkpointd.wire.frames import Channel, FrameError, unpack_message
-from checkpointd.wire.messages import decode_payload, encode
-from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, monitored_dealer, next_event
+from checkpointd.wire.messages import FromPrimary, Message, decode_payload, encode
+from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, Context, Endpoint, Socket, monitored_dealer, next_event
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.messages import FromPrimary, Message
-    from checkpointd.wire.sockets import Context, Endpoint, Socket
 
 Reply = TypeVar("Reply")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, deque
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -15,18 +16,13 @@ import zmq
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.wake import Wake
 from checkpointd.wire import versions
-from checkpointd.wire.frames import Channel, FrameError, Header, Kind, pack_message, unpack_message
-from checkpointd.wire.messages import decode_payload, encode
-from checkpointd.wire.sockets import BULK, CONTROL, bound_port, router
+from checkpointd.wire.frames import BytesLike, Channel, FrameError, Header, Kind, pack_message, unpack_message
+from checkpointd.wire.messages import FromSecondary, Message, decode_payload, encode
+from checkpointd.wire.sockets import BULK, CONTROL, Context, Socket, bound_port, router
 from checkpointd.wire.zap import Authenticator
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.wire.frames import BytesLike
     from checkpointd.wire.keys import KeyStore
-    from checkpointd.wire.messages import FromSecondary, Message
-    from checkpointd.wire.sockets import Context, Socket
 
 log = logging.getLogger(__name__)
 

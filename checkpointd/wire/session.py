@@ -6,17 +6,13 @@ control_client.py drives it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.wire import versions
-from checkpointd.wire.frames import U32_MAX, Channel, Kind, unpack_message
+from checkpointd.wire.frames import U32_MAX, BytesLike, Channel, Kind, unpack_message
 from checkpointd.wire.messages import Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused, decode_payload
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from checkpointd.wire.frames import BytesLike
 
 # ns until an unanswered HELLO is repeated. A secondary replies immediately, and this rate does not flood a busy one.
 HELLO_RETRY_NS: Final = 1_000_000_000

@@ -12,6 +12,7 @@ import os
 import resource
 import socket as net
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
@@ -22,8 +23,6 @@ from checkpointd.util.errors import WireError
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, CONTROL_PAYLOAD_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from checkpointd.wire.keys import KeyPair
 
 Socket: TypeAlias = "zmq.Socket[bytes]"

@@ -5,21 +5,16 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import zmq
 
 from checkpointd.wire import versions
 from checkpointd.wire.frames import Channel, FrameError, Kind, unpack_message
-from checkpointd.wire.messages import decode_payload, encode
-from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, dealer
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.messages import FromPrimary, Message
-    from checkpointd.wire.sockets import Context, Endpoint, Socket
+from checkpointd.wire.keys import KeyPair
+from checkpointd.wire.messages import FromPrimary, Message, decode_payload, encode
+from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, Context, Endpoint, Socket, dealer
 
 # s without a reply after which the supervisor reconnects: the connection is dead, or it was denied and libzmq does not
 # retry. On a slow link the handshake alone may take longer, so each further attempt gets twice the time, up to the

@@ -8,12 +8,10 @@ support that version, it replies with a VERSIONS notice, and the client repeats 
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 from checkpointd.util.errors import WireError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 MAGIC: Final = 0x314B4843  # "CHK1" as bytes
 

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
 
 import zmq
 from zmq.utils import z85
 
 from checkpointd.util.errors import KeyFileError
 from checkpointd.util.wake import Wake
-from checkpointd.wire.sockets import ZAP_DOMAIN
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from checkpointd.wire.sockets import Context, Socket
+from checkpointd.wire.sockets import ZAP_DOMAIN, Context, Socket
 
 log = logging.getLogger(__name__)
 

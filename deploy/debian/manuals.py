@@ -5,21 +5,18 @@ Usage: manuals.py DIRECTORY, with the package's modules and tests/support in PYT
 
 from __future__ import annotations
 
+import argparse
 import gzip
 import re
 import sys
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import shtab
 
 from checkpointd import __version__
 from checkpointd.cli.main import COMMANDS, exit_codes
 from tests.support.docs.command_line import arguments_of, commands, full_parser, subcommands, usage
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterable, Iterator
 
 FILES = """\
 /etc/checkpointd.toml     options of the daemons, by role; an example is in /usr/share/doc/checkpointd/examples

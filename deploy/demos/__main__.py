@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import secrets
 import sys
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from checkpointd.daemon import units
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    import argparse
 
 DESCRIPTION = """\
 Run a guest, a secondary and a primary on this machine while clients write to the guest. Kill the primary and the

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 from checkpointd.daemon.units import format_duration
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from deploy.demos.proof import ProofResult, prove_domain
 from deploy.demos.rig import PATIENCE
 from deploy.demos.scenario import CLIENTS, DISK, Checks, DemoResult, conclusion
-from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 GUEST = "web"
 SERVICE = 1.5  # s of undisturbed service between two steps

@@ -9,22 +9,19 @@ import json
 import socket
 import subprocess
 import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from deploy.demos.etcd import EtcdCluster
-from deploy.demos.ports import HOST, free_port
-from deploy.demos.rig import PATIENCE, Rig, RigError
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util.closing import Closing
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.spawn import module_command
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from checkpointd.util.domain_info import DomainInfo
+from deploy.demos.etcd import EtcdCluster
+from deploy.demos.ports import HOST, free_port
+from deploy.demos.rig import PATIENCE, Rig, RigError
 
 COMMAND_LIMIT = 3 * PATIENCE  # s; a command may wait for several processes to start, one after the other
 

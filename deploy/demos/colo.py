@@ -5,20 +5,18 @@ from __future__ import annotations
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from checkpointd.daemon.units import format_duration
-from deploy.demos import scenario
-from deploy.demos.rig import PATIENCE, Rig
-from deploy.demos.scenario import CLIENTS, DISK, DOMID, DemoError, DemoResult
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, KvLoad, UdpTransport
 from checkpointd.util.spawn import module_command
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
+from deploy.demos import scenario
+from deploy.demos.rig import PATIENCE, Rig
+from deploy.demos.scenario import CLIENTS, DISK, DOMID, DemoError, DemoResult
 
 ROWS: Final = 4  # of the comparison
 ROW_EVERY: Final = 1.0  # s

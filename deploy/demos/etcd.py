@@ -8,16 +8,14 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Self
+from pathlib import Path
+from typing import Self
 
+from checkpointd.util.closing import Closing
 from deploy.demos.ports import HOST, free_port
 from deploy.demos.rig import LOG_TAIL, PATIENCE, RigError
-from checkpointd.util.closing import Closing
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 _READY = b"serving client traffic"  # logged by etcd 3.4 and 3.5 once the member is part of a quorum
 _LOG_POLL = 0.02  # s

@@ -10,13 +10,10 @@ import atexit
 import itertools
 import os
 import socket
+from collections.abc import Iterator
 from functools import cache
-from typing import TYPE_CHECKING
 
 from checkpointd.util.errors import CheckpointdError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 FIRST, BLOCKS, SIZE = 12_000, 100, 200
 HOST = "127.0.0.1"

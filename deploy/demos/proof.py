@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import mmap
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
@@ -14,10 +15,6 @@ from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.wire.stream.image import read_image
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 # Pages of the buffer through which a guest is read: 16 MiB.
 READ_PAGES = 4096

@@ -13,22 +13,20 @@ import signal
 import socket
 import subprocess
 import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from typing import Any, Self
 
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.paths import RUN_VARIABLE
-from deploy.demos.ports import free_port
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.proc import HostIdentity, kill, with_environment
 from checkpointd.util.spawn import module_command
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
+from deploy.demos.ports import free_port
 
 # s; a slow machine that starts several interpreters at once needs tens of seconds
 PATIENCE = 60.0

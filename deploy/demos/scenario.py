@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import signal
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from checkpointd.daemon.units import format_duration
-from deploy.demos.proof import ProofResult, prove_guest
-from deploy.demos.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
+from checkpointd.hypervisor.embedded.kv import KvLoad, LoadReport, UdpTransport
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from checkpointd.hypervisor.embedded.kv import LoadReport
-    from checkpointd.util.domain_info import DomainInfo
+from deploy.demos.proof import ProofResult, prove_guest
+from deploy.demos.rig import Daemon, Rig
 
 DOMID = 4
 DISK = "8MiB"

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from checkpointd.daemon.status import ColoStatus
 from checkpointd.daemon.units import format_duration
 from checkpointd.primary.colo import problems
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.daemon.status import ColoStatus
 
 
 @dataclass(frozen=True, slots=True)

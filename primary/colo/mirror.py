@@ -7,27 +7,21 @@ from __future__ import annotations
 
 import logging
 import math
+import socket
 import threading
 from collections import deque
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import zmq
 
 from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
-from checkpointd.primary.colo.pending_output import WaitingFrames
+from checkpointd.primary.colo.pending_output import Releases, WaitingFrame, WaitingFrames
 from checkpointd.util import failpoints
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.wake import Wake
-from checkpointd.wire.mirror_client import BATCH
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Callable
-
-    from checkpointd.primary.colo.pending_output import Releases, WaitingFrame
-    from checkpointd.util.clock import Clock
-    from checkpointd.wire.mirror_client import MirrorLink
+from checkpointd.wire.mirror_client import BATCH, MirrorLink
 
 log = logging.getLogger(__name__)
 

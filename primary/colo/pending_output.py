@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from checkpointd.wire.frames import FrameError
-
-if TYPE_CHECKING:
-    from checkpointd.wire.frames import Vouch
+from checkpointd.wire.frames import FrameError, Vouch
 
 
 class Releases(NamedTuple):

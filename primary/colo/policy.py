@@ -21,18 +21,15 @@ from __future__ import annotations
 from collections import Counter, deque
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.daemon.status import ColoStatus
 from checkpointd.primary.colo import problems
+from checkpointd.primary.colo.pending_output import Releases
 from checkpointd.primary.machine.output_delay import MIN_INTERVALS
 from checkpointd.primary.machine.scheduler import Trigger
-from checkpointd.wire.messages import SecondaryVmState
-
-if TYPE_CHECKING:
-    from checkpointd.primary.colo.pending_output import Releases
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.messages import ColoReport
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import ColoReport, SecondaryVmState
 
 # The delay before the next attempt doubles with each fallback, because an attempt creates a VM on the secondary.
 FIRST_BACKOFF_NS: Final = 10_000_000_000

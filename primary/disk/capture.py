@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from struct import Struct
 
+from checkpointd.daemon.status import ScrubStatus
 from checkpointd.devices.block.out_of_sync import OutOfSync, RegionRange
+from checkpointd.hypervisor.base import Disks
+from checkpointd.native import DigestKey
 from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch, extents
 from checkpointd.primary.disk import scrub
+from checkpointd.primary.disk.checksums import RegionComparer
 from checkpointd.primary.disk.rate_limit import ResyncRateLimit
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.primary.disk.tracking import ChangeTracking
@@ -17,17 +22,8 @@ from checkpointd.primary.memory.capture import Frame
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY, Kind
+from checkpointd.wire.messages import SyncedDisks
 from checkpointd.wire.resync_state import ResumePoint, Span
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from struct import Struct
-
-    from checkpointd.daemon.status import ScrubStatus
-    from checkpointd.hypervisor.base import Disks
-    from checkpointd.native import DigestKey
-    from checkpointd.primary.disk.checksums import RegionComparer
-    from checkpointd.wire.messages import SyncedDisks
 
 # Epochs that are remembered until they are durable on the secondary. At this limit every second one is dropped, so that
 # the next engine resyncs slightly more than necessary.

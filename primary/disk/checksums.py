@@ -8,18 +8,14 @@ from __future__ import annotations
 import logging
 import queue
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from checkpointd.native import DIGEST_SIZE
+from checkpointd.hypervisor.base import Disks
+from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.wire.messages import RegionsReply, RegionsRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.hypervisor.base import Disks
-    from checkpointd.native import DigestKey
 
 log = logging.getLogger(__name__)
 

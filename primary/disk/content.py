@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
+from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
 from checkpointd.ha import start_gate
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.wire.messages import ContentReply
+from checkpointd.wire.messages import ContentReply, ContentRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
     from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.base import Domain
-    from checkpointd.wire.messages import ContentRequest
 
 log = logging.getLogger(__name__)
 

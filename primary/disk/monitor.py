@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from checkpointd.primary.machine import problems
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
     from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 

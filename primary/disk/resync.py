@@ -17,18 +17,15 @@ write that made the checksums equal, or have one that the guest has since overwr
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from checkpointd.devices.block.out_of_sync import RegionRange, ranges_of
+from checkpointd.hypervisor.base import Disks
 from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from checkpointd.hypervisor.base import Disks
-    from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
-    from checkpointd.wire.resync_state import Span
+from checkpointd.wire.resync_state import Span
 
 log = logging.getLogger(__name__)
 

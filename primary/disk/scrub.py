@@ -16,14 +16,12 @@ from __future__ import annotations
 
 import logging
 from array import array
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from checkpointd.daemon.status import ScrubStatus
+from checkpointd.hypervisor.base import Disks
+from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.base import Disks
-    from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
 
 log = logging.getLogger(__name__)
 

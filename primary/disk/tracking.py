@@ -16,19 +16,17 @@ from __future__ import annotations
 import logging
 import struct
 from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from checkpointd.devices.block.tracking.baseline import REGION_BYTES, SyncPoints, difference, region_count
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, difference, region_count
 from checkpointd.devices.block.tracking.change_log import SAMPLES_MAX
+from checkpointd.devices.block.tracking.write_evidence import ExtentSample
 from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from checkpointd.devices.block.tracking.baseline import Baseline
-    from checkpointd.devices.block.tracking.write_evidence import ExtentSample
     from checkpointd.devices.block.tracking.tracker import Tracker
 
 log = logging.getLogger(__name__)

@@ -9,13 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.errors import ProtectionLostError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.hypervisor.base import EndReason
     from checkpointd.primary.machine.exit_status import ExitStatus
     from checkpointd.primary.machine.scheduler import Trigger
-    from checkpointd.util.problem import Problem
 
 # ---------------------------------------------------------------- events
 

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
+from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import EndReason
-
-if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem
 
 
 class NextAction(Enum):

@@ -58,10 +58,10 @@ from checkpointd.util.errors import (
     SplitBrainError,
     UnsupportedGuestError,
 )
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.policy import PrimaryPolicy
-    from checkpointd.util.problem import Problem
 
 # --peer-timeout is multiplied by this while the secondary has no epoch and no output is buffered. On a slow link, as
 # between hosts that have just booted, a full sync that is interrupted at every timeout might never complete.

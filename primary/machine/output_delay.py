@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from checkpointd.primary.machine import problems
-
-if TYPE_CHECKING:
-    from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem
 
 # Lower bound of the limit, in intervals. Output normally waits for one interval and an ack, and one epoch may be late.
 MIN_INTERVALS = 3

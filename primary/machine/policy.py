@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
-from checkpointd.daemon.config import ROUND_TRIPS_LOST
-from checkpointd.primary.machine.scheduler import LONGEST_NS, AddedLatency, Colo, Fixed, MaxOverhead, OnDemand
-
-if TYPE_CHECKING:
-    from checkpointd.daemon.config import PrimaryOptions
-    from checkpointd.hypervisor.base import Domain
-    from checkpointd.primary.machine.scheduler import IntervalPolicy
+from checkpointd.daemon.config import ROUND_TRIPS_LOST, PrimaryOptions
+from checkpointd.hypervisor.base import Domain
+from checkpointd.primary.machine.scheduler import (
+    LONGEST_NS,
+    AddedLatency,
+    Colo,
+    Fixed,
+    IntervalPolicy,
+    MaxOverhead,
+    OnDemand,
+)
 
 # While output is buffered, the guest must suspend within this fraction of --max-output-delay (2 s by default). Clients
 # wait meanwhile, and a guest that itself waits for a network reply cannot suspend until its output is released.

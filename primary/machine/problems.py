@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.history import utc
+from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine.states import INTERRUPTED, PrimaryState
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from checkpointd.devices.block.io_stall import Stall
-    from checkpointd.hypervisor.base import EndReason
 
 # ns; output counts as blocked after this delay, or after three intervals if that is longer.
 OUTPUT_BLOCKED_NS = 3_000_000_000

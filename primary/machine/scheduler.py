@@ -7,12 +7,10 @@ The interval is the time between the starts of two checkpoints. It is fixed (--i
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, TypeAlias
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import TypeAlias
 
 # The bounds of --interval auto, which are those of --interval TIME.
 SHORTEST_NS = 5_000_000

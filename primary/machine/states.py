@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from checkpointd.primary.machine.events import UnplugOutput
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem
 
 
 class PrimaryState(StrEnum):

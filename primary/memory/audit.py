@@ -10,15 +10,10 @@ Times are nanoseconds.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Container
 
-from checkpointd.native import Bitmap
+from checkpointd.native import Bitmap, DigestKey
 from checkpointd.wire.frames import AUDIT_ENTRY
-
-if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from checkpointd.native import DigestKey
 
 # Digests are collected for 5 s, and then delayed for another 5 s. A slower disk request indicates a faulty disk.
 WAIT_NS = 5_000_000_000

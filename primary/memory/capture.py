@@ -5,11 +5,13 @@ Arenas, bitmaps and the mapping cache are allocated at startup, so that a pause 
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.native import CaptureResult, DigestKey
 from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -17,11 +19,7 @@ from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.frames import Kind
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
-
     from _typeshed import WriteableBuffer
-
-    from checkpointd.native import CaptureResult, DigestKey
 
 # Maximum size of a frame of pfns. It equals that of a frame of pages, so that no larger limit is needed.
 LIST_FRAME_BYTES = 1 << 20

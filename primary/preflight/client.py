@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.primary.preflight.facts import PeerFacts
 from checkpointd.util.problem import Problem
 from checkpointd.wire.bulk_client import BulkLink
+from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.messages import CheckReply, CheckRequest
 from checkpointd.wire.one_shot_client import connect
-
-if TYPE_CHECKING:
-    from checkpointd.wire.keys import KeyPair
-    from checkpointd.wire.sockets import Context, Endpoint
+from checkpointd.wire.sockets import Context, Endpoint
 
 TIMEOUT: Final = 2.0  # s to open a connection
 # The reply may take this multiple of TIMEOUT, because the secondary first checks its fence (up to 30 s) and runs xl

@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.capacity import Capacity
+from checkpointd.hypervisor.xen.core.devices import Device
 from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import CheckReply
 
 if TYPE_CHECKING:
-    from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.hypervisor.capacity import Capacity
-    from checkpointd.hypervisor.xen.core.devices import Device
-    from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo
     from checkpointd.devices.net.checks import InterfaceProblems
-    from checkpointd.util.errors import CheckpointdError
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.messages import CheckReply
+    from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo
 
 
 @dataclass(frozen=True, slots=True)

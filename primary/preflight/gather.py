@@ -11,7 +11,8 @@ import os
 import socket
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 from uuid import UUID
 
 import checkpointd
@@ -20,22 +21,22 @@ from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
+from checkpointd.devices.net import shared_link
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
+from checkpointd.ha.ownership import PeerAddress
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import EndReason, UnsafeOptions
+from checkpointd.hypervisor.base import DomainInfo, EndReason, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
-from checkpointd.hypervisor.xen.core import libraries
-from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen import inspection
+from checkpointd.hypervisor.xen.core import libraries, versions
 from checkpointd.hypervisor.xen.core.devices import devices_of
-from checkpointd.devices.net import shared_link
-from checkpointd.primary.preflight.client import TIMEOUT, query_secondary
-from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PrimaryConfig
 from checkpointd.primary import main
+from checkpointd.primary.preflight.client import TIMEOUT, query_secondary
+from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
 from checkpointd.util import codec
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, HypervisorError
@@ -43,13 +44,6 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckRequest
 from checkpointd.wire.sockets import new_context
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.ha.ownership import PeerAddress
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
-    from checkpointd.primary.preflight.facts import PeerFacts
 
 NIL_UUID: Final = str(UUID(int=0))  # sent in CHECK if the guest was not found
 
@@ -187,9 +181,9 @@ def _embedded_domain(info: DomainInfo) -> DomainFacts:
 def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
     from checkpointd.devices.block.kernel_modules import missing_modules
     from checkpointd.hypervisor.xen.core import lib
+    from checkpointd.hypervisor.xen.core.vifs import obstacles_for, policers_for
     from checkpointd.hypervisor.xen.recovery import engine_state
     from checkpointd.hypervisor.xen.toolstack import autostart, xl
-    from checkpointd.hypervisor.xen.core.vifs import obstacles_for, policers_for
 
     libs = lib.open_libs()
     left = engine_state.load(run_dir, info.domid)

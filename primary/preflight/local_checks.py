@@ -6,24 +6,32 @@ which it would exit. They also refuse conditions that `primary` accepts, if a fa
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.nbd_server import RING_BYTES
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
-from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY
-from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
-from checkpointd.hypervisor.xen.core.devices import DISK, NETWORK, PASSTHROUGH, check_devices
+from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, Capacity
+from checkpointd.hypervisor.xen.core.devices import DISK, NETWORK, PASSTHROUGH, Device, check_devices
 from checkpointd.hypervisor.xen.toolstack.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
+from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.primary.preflight.peer_checks import check_secondary
-from checkpointd.primary.preflight.result import MIB, PER_PFN, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
+from checkpointd.primary.preflight.result import (
+    MIB,
+    PER_PFN,
+    CheckResult,
+    Verdict,
+    failed,
+    mib,
+    ok,
+    refused,
+    unknown,
+    warning,
+)
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from checkpointd.hypervisor.capacity import Capacity
-    from checkpointd.hypervisor.xen.core.devices import Device
     from checkpointd.primary.preflight.facts import DomainFacts, Facts, PrimaryConfig
 
 _DEVICE_CHECKS: Final = {DISK: "disk", NETWORK: "output", **dict.fromkeys(PASSTHROUGH, "passthrough")}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.units import format_duration
@@ -13,8 +14,6 @@ from checkpointd.util.errors import CheckpointdError, FenceError, RefusedError, 
 from checkpointd.wire.messages import CheckReply, FenceStatus, parse_words
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from checkpointd.primary.preflight.facts import DomainFacts, Facts, PeerFacts, PrimaryConfig
 
 # Xen's overhead for a guest: HAP page tables as libxl sizes them, 1 MiB per vcpu and 8 KiB per MiB (libs/light: paging

@@ -10,20 +10,18 @@ is nevertheless wrong, the secondary detects that by the digest of the original 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import PageCache, body_size
+from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send.compression_policy import AdaptiveCompression, AlwaysCompress
 from checkpointd.wire.compression import DELTA, ZSTD, CompressedPayload, ZstdCodec
-from checkpointd.wire.frames import BULK_PAYLOAD_MAX, Kind
+from checkpointd.wire.frames import BULK_PAYLOAD_MAX, BytesLike, Kind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.primary.memory.capture import Frame
     from checkpointd.primary.send.compression_policy import CompressionPolicy
-    from checkpointd.wire.frames import BytesLike
 
 MIN_CODEC_INPUT = 512  # bytes; a smaller frame is a single packet either way
 MIN_GAIN_DIVISOR = 16  # compression must save 1/16 of a frame to justify the secondary's decoding

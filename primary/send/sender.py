@@ -7,15 +7,19 @@ libzmq copies each frame, so an arena is no longer read once its job has finishe
 from __future__ import annotations
 
 import logging
+import mmap
 import queue
 import struct
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from checkpointd.native import DigestKey
 from checkpointd.native.library import reserve
 from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
+from checkpointd.primary.memory.capture import Frame
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.control_client import REOPEN_MS
@@ -23,11 +27,6 @@ from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd, check_dige
 from checkpointd.wire.messages import EVERYTHING
 
 if TYPE_CHECKING:
-    import mmap
-    from collections.abc import Callable
-
-    from checkpointd.native import DigestKey
-    from checkpointd.primary.memory.capture import Frame
     from checkpointd.primary.send.compressor import Compressor
     from checkpointd.wire.bulk_client import BulkLink
 

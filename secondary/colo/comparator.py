@@ -7,19 +7,17 @@ pure state machine, without I/O or a clock. A frame that never matches is releas
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.devices.net.packets import RST, SYN, Datagram, Packet, Purpose, Segment, Station
+from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.secondary.colo.neighbours import NeighbourProxy
 from checkpointd.secondary.colo.tcp_stream import ITEM_COST, SentState, TcpStream, Verdict, end_of, summarize
 from checkpointd.wire.messages import Divergence
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator
 
 _CHECKPOINTS_KEPT: Final = 16  # a VM whose base is older is obsolete
 _REPLAYED_MAX: Final = 256  # segments; the slots of a Xen guest's receive ring

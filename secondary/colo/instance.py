@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
+from checkpointd.devices.block.overlay import DiskOverlay
+from checkpointd.hypervisor.base import DomainInfo, ReplicaView, SecondaryVm
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.hypervisor.base import DomainInfo, ReplicaView, SecondaryVm
 
 log = logging.getLogger(__name__)
 

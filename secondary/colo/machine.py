@@ -22,14 +22,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
 from checkpointd.secondary.machine.problems import sentence
+from checkpointd.secondary.machine.states import MachineState
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import ColoReport, Divergence, SecondaryVmState
-
-if TYPE_CHECKING:
-    from checkpointd.secondary.machine.states import MachineState
 
 
 class VmPhase(Enum):

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import struct
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, TypeVar
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
 
 from checkpointd.devices.net import packets
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from checkpointd.devices.net.packets import Station
+from checkpointd.devices.net.packets import Station
 
 # Router, solicited and override (RFC 4861, 4.4). Without the router flag the VM would delete its routes through that
 # neighbour. For a host, the flag has no effect.

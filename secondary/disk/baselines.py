@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeAlias
+from pathlib import Path
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 from checkpointd.devices.block import geometry
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, UndoState, journal_of
@@ -30,16 +32,10 @@ from checkpointd.devices.block.tracking.baseline import (
 )
 from checkpointd.devices.block.tracking.change_log import ChangeLog, clean_samples
 from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.stamps import ReplicaStamps
-from checkpointd.secondary.disk.store import DiskFailedError, StoredDiskState
+from checkpointd.secondary.disk.store import DiskFailedError, DiskStore, StoredDiskState
 from checkpointd.util import atomic, codec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-    from pathlib import Path
-
-    from checkpointd.devices.block.write_set import WriteSet
-    from checkpointd.secondary.disk.store import DiskStore
 
 log = logging.getLogger(__name__)
 

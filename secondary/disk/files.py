@@ -14,22 +14,19 @@ import os
 import stat
 import sys
 import threading
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from checkpointd.devices.block import geometry, open_volume
 from checkpointd.devices.block.io_stall import PendingCalls
 from checkpointd.devices.block.journal_superblock import AREAS, BLOCK
 from checkpointd.devices.block.volume import loop_of
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
+from checkpointd.native.extents import Runs
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from checkpointd.native.extents import Runs
-    from checkpointd.wire.frames import BytesLike
+from checkpointd.wire.frames import BytesLike
 
 STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
 # Bytes that a log leaves free in its file system. A failover has to write its records there.

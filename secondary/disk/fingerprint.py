@@ -21,19 +21,17 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 from checkpointd.devices.block.tracking.write_evidence import ExtentSample
-from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.devices.block.write_set import Extent, WriteSet
 from checkpointd.secondary.receive.disk_records import SECTOR
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
-
-    from checkpointd.devices.block.write_set import Extent
     from checkpointd.secondary.disk.files import File
 
 SAMPLES_MAX: Final = 96  # of all disks together; they fit the superblock, which has 4 KiB

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-from checkpointd.wire.messages import RegionsReply
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.util.jobs import JobThread
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.frames import Digester
-    from checkpointd.wire.messages import RegionsRequest
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.util.jobs import JobThread
+from checkpointd.util.problem import Problem
+from checkpointd.wire.frames import Digester
+from checkpointd.wire.messages import RegionsReply, RegionsRequest
 
 RETRY_NS: Final = 1_000_000_000  # after an error; recovers promptly from a repair without flooding the log
 POLL_NS: Final = 1_000_000_000  # between two reads of a closed journal; an operator does not notice that delay

@@ -2,7 +2,8 @@
 
 All disks of a guest share one journal, so that they are always at the same epoch:
 
-    0         two slots of 4 KiB for the *superblock*, which has the state of the volumes (devices/block/journal_superblock.py)
+    0         two slots of 4 KiB for the *superblock*, which has the state of the volumes
+              (devices/block/journal_superblock.py)
     8 KiB     two equal areas, used alternately, for *batches*: the writes of one or more epochs
 
 Superblocks and batches have digests, so a torn one is ignored and its predecessor in the other slot or area applies.
@@ -21,19 +22,16 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.block.journal_superblock import BLOCK, EpochId
 from checkpointd.devices.block.write_set import ENTRY, RUN, Extent, WriteSet
 from checkpointd.native.digest import DIGEST_SIZE, SEED_SIZE, DigestKey
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from checkpointd.wire.frames import BytesLike
+from checkpointd.wire.frames import BytesLike
 
 # Changes with the format, so that batches of another format are ignored. The superblock's magic must change with it,
 # because the volumes are not consistent without those batches.

@@ -5,16 +5,12 @@ from __future__ import annotations
 import errno
 from contextlib import closing
 from itertools import chain
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from checkpointd.devices.block.io_stall import PendingCalls
 from checkpointd.devices.block.journal_superblock import AREAS, BLOCK
 from checkpointd.secondary.disk.files import DirectFile, OverlayFile, write_journal
 from checkpointd.secondary.disk.journal import length_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.devices.block.io_stall import PendingCalls
 
 
 def resize_journal(path: Path, area: int, calls: PendingCalls) -> None:

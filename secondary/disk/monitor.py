@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
-from checkpointd.util.jobs import ignore_result
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.util.jobs import JobThread, ignore_result
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.util.jobs import JobThread
 
 INTERVAL_NS: Final = 2_000_000_000  # between two checks, each of which reads up to 18 sectors of a disk
 # s; the check before a fence waits for the batch in progress. After this time the attempt fails, and is repeated.

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -22,8 +23,6 @@ from checkpointd.devices.block.journal_superblock import BLOCK
 from checkpointd.devices.block.write_set import ENTRY, Extent, WriteSet
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
     from checkpointd.secondary.disk.files import LogFile
 
 _DIGEST: Final = hashlib.sha256().digest_size

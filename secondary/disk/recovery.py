@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
-from checkpointd.devices.block.journal_superblock import DiskState, journal_of, mark_of
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, open_exclusively
 from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskError, DiskStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from checkpointd.devices.block.journal_superblock import EpochId
 
 
 class Recovered(NamedTuple):

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping, Sequence
 
 from checkpointd.devices.block.out_of_sync import OutOfSync, RegionRange, ranges_of
+from checkpointd.devices.block.tracking.baseline import Baseline
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk.store import DiskError
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from checkpointd.devices.block.tracking.baseline import Baseline
-    from checkpointd.wire.resync_state import ResumePoint
+from checkpointd.wire.resync_state import ResumePoint
 
 
 class ResyncTracker:

@@ -13,15 +13,26 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from checkpointd.devices.block.io_stall import PendingCalls
-from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of, read_superblock
-from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.daemon.status import ReplicaDiskStatus
+from checkpointd.devices.block.io_stall import PendingCalls, Stall
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of, read_superblock
+from checkpointd.devices.block.open_volume import OpenVolume
+from checkpointd.devices.block.out_of_sync import RegionRange
+from checkpointd.devices.block.overlay import DiskOverlay
+from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.files import OverlayFile, UndoFile, has_log_space, make_journal, open_exclusively
+from checkpointd.secondary.disk.files import (
+    DirectFile,
+    OverlayFile,
+    UndoFile,
+    has_log_space,
+    make_journal,
+    open_exclusively,
+)
 from checkpointd.secondary.disk.journal_resize import resize_journal
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.stamps import ReplicaStamps
@@ -35,28 +46,15 @@ from checkpointd.secondary.disk.store import (
     TooLargeError,
     scan_journal,
 )
-from checkpointd.secondary.receive.budget import Reservation
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import EndReason
+from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.errors import StateError, VolumeSizeError
 from checkpointd.util.problem import Problem
+from checkpointd.wire.frames import BytesLike, Digester
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from checkpointd.devices.block.io_stall import Stall
-    from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.devices.block.out_of_sync import RegionRange
-    from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.secondary.disk.files import DirectFile
-    from checkpointd.secondary.receive.disk_records import UnchangedRegion
-    from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.util.domain_info import DomainInfo
-    from checkpointd.wire.frames import BytesLike, Digester
-    from checkpointd.wire.resync_state import ResumePoint
-
+from checkpointd.wire.resync_state import ResumePoint
 
 log = logging.getLogger(__name__)
 

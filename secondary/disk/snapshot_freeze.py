@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import queue
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.util.errors import StateError, UsageError
+from checkpointd.util.jobs import JobThread
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.util.jobs import JobThread
 
 MAX_TIMEOUT_NS: Final = 300_000_000_000  # snapshots take seconds, and the volumes fall behind the guest meanwhile
 LEASE_NS: Final = 5_000_000_000  # a client that has not renewed its freeze for this long has died

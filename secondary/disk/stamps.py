@@ -7,20 +7,16 @@ again. After a crash there is no such file, and the samples are the only evidenc
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.write_evidence import Stamp
 from checkpointd.devices.block.volume import identity
+from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.store import DiskFailedError
 from checkpointd.util import atomic, codec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from checkpointd.secondary.disk.files import DirectFile
 
 log = logging.getLogger(__name__)
 

@@ -24,6 +24,7 @@ import errno
 import os
 import threading
 import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import chain
@@ -31,7 +32,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.devices.block.geometry import Geometry
-from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.journal_superblock import (
     AREAS,
     BLOCK,
@@ -43,6 +43,7 @@ from checkpointd.devices.block.journal_superblock import (
     UndoState,
     mark_of,
 )
+from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
@@ -51,14 +52,12 @@ from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
+from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
 from checkpointd.wire.resync_state import ResumePoint
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
     from checkpointd.secondary.disk.files import File, LogFile
-    from checkpointd.util.high_water import HighWaterMark
 
 
 # The most bytes of a resync that wait for the volumes, unless a single part is larger. The last part is acknowledged

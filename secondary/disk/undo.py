@@ -15,16 +15,15 @@ from __future__ import annotations
 import errno
 import hashlib
 import struct
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.journal_superblock import BLOCK, UndoEnd
 from checkpointd.devices.block.write_set import ENTRY, RUN, Extent, WriteSet
+from checkpointd.wire.frames import BytesLike
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
     from checkpointd.secondary.disk.files import File, LogFile
-    from checkpointd.wire.frames import BytesLike
 
 _HEADER: Final = struct.Struct("<QQ")  # extents, bytes of the record
 _DIGEST_SIZE: Final = 32  # bytes of UndoEnd.digest

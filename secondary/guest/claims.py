@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.ha import permits
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership
+from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
-    from checkpointd.secondary.machine import events as ev
 
 
 def store_claim(

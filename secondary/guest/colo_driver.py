@@ -7,6 +7,7 @@ Each call handles one batch of frames. Calls that block run on the *rollback* th
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -17,24 +18,20 @@ from checkpointd.devices.net.packet_mirror import decode_records
 from checkpointd.secondary.colo import machine as colo
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.colo.instance import VmInstance, log_bug
-from checkpointd.util.jobs import JobThread, ignore_result
-from checkpointd.secondary.machine import PROMOTED
+from checkpointd.secondary.guest.context import ServerLink
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.secondary.machine import PROMOTED, SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.wire.frames import FrameError, Vouch
+from checkpointd.util.jobs import JobThread, ignore_result
+from checkpointd.wire import messages
+from checkpointd.wire.frames import BytesLike, FrameError, Header, Vouch
 from checkpointd.wire.messages import Divergence, SecondaryVmState
+from checkpointd.wire.server import Peer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from checkpointd.daemon.metrics import ReplicaMetrics
-    from checkpointd.secondary.guest.context import ServerLink
-    from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.secondary.guest.worker import ReplicaWorker
-    from checkpointd.wire import messages
-    from checkpointd.wire.frames import BytesLike, Header
-    from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
 

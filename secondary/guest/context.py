@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
+from checkpointd.daemon.history import StateChange
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.fencing.base import Fence
+from checkpointd.ha.ownership import Lineage
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.util.clock import Clock
+from checkpointd.util.problem import Problem
+from checkpointd.wire import messages
+from checkpointd.wire.frames import BytesLike, Header
+from checkpointd.wire.server import Peer, SendResult
 
-    from checkpointd.daemon.history import StateChange
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.ownership import Lineage
-    from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+if TYPE_CHECKING:
     from checkpointd.secondary.disk.replica import GuestDisks
     from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
-    from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.util.clock import Clock
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire import messages
-    from checkpointd.wire.frames import BytesLike, Header
-    from checkpointd.wire.server import Peer, SendResult
 
 
 class ServerLink(Protocol):

@@ -9,30 +9,34 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.crash_report import EventTrace
+from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import aged
-from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.fencing.base import FenceResult, NoFence
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import FailoverRecord, Ownership, Side
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.native import DigestKey
-from checkpointd.secondary.guest.colo_driver import GuestAccess, SecondaryVmDriver
 from checkpointd.secondary.disk.flusher import DiskFlusher
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
 from checkpointd.secondary.guest import claims
-from checkpointd.secondary.guest.context import ReplicaFacts
+from checkpointd.secondary.guest.colo_driver import GuestAccess, SecondaryVmDriver
+from checkpointd.secondary.guest.context import DriverContext, GuardedLink, ReplicaFacts
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.fencer import Fencer
-from checkpointd.util.jobs import JobThread, ignore_result
 from checkpointd.secondary.guest.liveness import PeerLiveness
 from checkpointd.secondary.guest.monitor import FailoverMonitor
+from checkpointd.secondary.guest.receiver import EpochReceiver
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.guest.switchover import SwitchoverResponder
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import (
     PROMOTED,
     ClusterMachine,
@@ -46,26 +50,18 @@ from checkpointd.secondary.machine.cluster import CLAIMS
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
-from checkpointd.secondary.guest.receiver import EpochReceiver
 from checkpointd.secondary.replica.digests import DigestSender
 from checkpointd.util import failpoints
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import FenceError, OwnershipError, StateError, VolumeError
+from checkpointd.util.jobs import JobThread, ignore_result
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
-from checkpointd.wire.frames import Header, Kind
+from checkpointd.wire.frames import BytesLike, Header, Kind
+from checkpointd.wire.server import Peer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.daemon.history import StateChange
     from checkpointd.daemon.metrics import ReplicaMetrics
-    from checkpointd.daemon.status import ReplicaStatus
-    from checkpointd.ha.ownership import FailoverRecord, Ownership
-    from checkpointd.secondary.guest.context import DriverContext, GuardedLink
-    from checkpointd.secondary.guest.worker import ReplicaWorker
-    from checkpointd.util.domain_info import DomainInfo, HostIdentity
-    from checkpointd.wire.frames import BytesLike
-    from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
 

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, compare_memory
-from checkpointd.ha.ownership import Lineage
+from checkpointd.ha.ownership import Lineage, Ownership
+from checkpointd.secondary.guest.context import ServerLink
+from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.util.domain_info import identity_of, same_host
 from checkpointd.wire import messages
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.secondary.guest.context import ServerLink
-    from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.wire.server import Peer
+from checkpointd.wire.server import Peer
 
 # The state machine defers only the last HELLO, so only a faulty peer reaches this limit.
 MAX_PENDING_HELLOS = 8

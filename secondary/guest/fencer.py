@@ -3,30 +3,23 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
-from checkpointd.ha.failover_log import PROOF_KEPT
-from checkpointd.ha.fencing.base import FenceResult, FenceTarget, HostProbe, NoFence
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.ha.failover_log import PROOF_KEPT, FailoverLog
+from checkpointd.ha.fencing.base import Fence, FenceResult, FenceTarget, HostProbe, NoFence
 from checkpointd.ha.fencing.factory import host_fence, no_fence
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Side
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
+from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import CheckpointdError, FenceError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_this_boot
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.fencing.base import Fence
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
-    from checkpointd.util.clock import Clock
 
 log = logging.getLogger(__name__)
 

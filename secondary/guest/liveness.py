@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import TYPE_CHECKING
 
+from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine.failure_detector import FailureDetector
-from checkpointd.util.domain_info import is_on
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.util.domain_info import HostIdentity
-    from checkpointd.wire.messages import Heartbeat
+from checkpointd.util.domain_info import HostIdentity, is_on
+from checkpointd.wire.messages import Heartbeat
 
 log = logging.getLogger(__name__)
 

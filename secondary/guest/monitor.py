@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from checkpointd.daemon.background import BackgroundCall
+from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.jobs import JobThread
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.secondary.guest.fencer import Fencer
-    from checkpointd.util.jobs import JobThread
-    from checkpointd.secondary.guest.worker import ReplicaWorker
-    from checkpointd.util.domain_info import DomainInfo
 
 log = logging.getLogger(__name__)
 

@@ -6,33 +6,30 @@ ha.containment.compare() decides. This module collects the evidence for it, and 
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDENCE, ContentReport, Extents
 from checkpointd.devices.block.volume import set_label
-from checkpointd.ha import start_rules
-from checkpointd.ha import containment, start_gate
-from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha import containment, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
-from checkpointd.ha.ownership import REPLICAS, TRACKED, Lineage, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import REPLICAS, TRACKED, Lineage, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.store import scan_journal
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
+from checkpointd.wire.messages import Hello
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
     from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
 

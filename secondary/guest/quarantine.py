@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.status import ReplicaStatus
+from checkpointd.ha.ownership import Ownership
+from checkpointd.secondary.guest.context import ServerLink
+from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.machine import SecondaryState, problems, recovery
 from checkpointd.util.domain_info import identity_of
+from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
+from checkpointd.wire.frames import Header
+from checkpointd.wire.server import Peer
 
 if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
-    from checkpointd.secondary.guest.context import ServerLink
-    from checkpointd.secondary.guest.driver import GuestDriver
-    from checkpointd.util.problem import Problem
-    from checkpointd.wire.frames import Header
-    from checkpointd.wire.server import Peer
 
 # ns until a new driver is built. The first delay covers several heartbeats, and a failover may be waiting for it. It
 # doubles with each further error, because each attempt may cost a full sync.

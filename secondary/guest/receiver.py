@@ -2,35 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
-from checkpointd.util.jobs import ignore_result
-from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.problems import context_rejected, sentence
 from checkpointd.secondary.receive.assembler import EpochAssembler
+from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica import NoSpaceError
 from checkpointd.util import failpoints
-from checkpointd.util.errors import UnsupportedGuestError
+from checkpointd.util.domain_info import EndReason
+from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
+from checkpointd.util.jobs import JobThread, ignore_result
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
+from checkpointd.wire.frames import BytesLike, Header
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from checkpointd.daemon.metrics import ReplicaMetrics
-    from checkpointd.util.jobs import JobThread
-    from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.secondary.guest.worker import ReplicaWorker
-    from checkpointd.util.domain_info import EndReason
-    from checkpointd.util.errors import CheckpointdError
-    from checkpointd.wire.frames import BytesLike, Header
 
 
 # Frames queued for the replica thread. With one, that thread would wait for the busy server thread after each frame.

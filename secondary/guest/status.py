@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import logging
 import time
-from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import StateChange, utc
 from checkpointd.daemon.status import ReplicaStatus, SecondaryVmStatus
-from checkpointd.secondary.machine import PROMOTED, SecondaryState
+from checkpointd.ha.ownership import FailoverRecord
+from checkpointd.secondary.machine import PROMOTED, SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.secondary.machine.failure_detector import FailureDetector
-    from checkpointd.wire.messages import Hello
+from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
 

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.secondary.machine import SecondaryState, handover, problems
+from checkpointd.ha.ownership import Ownership
+from checkpointd.secondary.guest.context import ServerLink
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover, problems
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
+from checkpointd.wire.frames import Header
+from checkpointd.wire.server import Peer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.ha.ownership import Ownership
     from checkpointd.ha.store import OwnershipStore
-    from checkpointd.secondary.guest.context import ServerLink
-    from checkpointd.secondary.machine import SecondaryMachine
-    from checkpointd.wire.frames import Header
-    from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
 

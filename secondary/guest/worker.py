@@ -9,17 +9,23 @@ from __future__ import annotations
 
 import logging
 import shutil
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.daemon.status import WarmDomainStatus
+from checkpointd.devices.block.journal_superblock import EpochId
+from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.cluster_record import Cause
-from checkpointd.ha.failover_log import booted_meanwhile
-from checkpointd.ha.ownership import FailoverPhase, Side
-from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
+from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, NoCompleteCheckpointError, Restorer
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.machine.events import (
     CommitDone,
     CommitFailed,
@@ -31,7 +37,9 @@ from checkpointd.secondary.machine.events import (
     StartFailed,
 )
 from checkpointd.secondary.machine.problems import sentence, vm_lost_in_promotion
-from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES, CompressedPages, Part
+from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
@@ -45,25 +53,8 @@ from checkpointd.util.errors import (
     VolumeSizeError,
 )
 from checkpointd.util.problem import Problem
-from checkpointd.wire.messages import ContentRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from pathlib import Path
-
-    from checkpointd.devices.block.journal_superblock import EpochId
-    from checkpointd.devices.block.tracking.write_evidence import ContentReport
-    from checkpointd.daemon.status import WarmDomainStatus
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.ownership import FailoverRecord, Ownership
-    from checkpointd.hypervisor.base import DomainInfo, EndReason, Restorer
-    from checkpointd.secondary.disk.replica import GuestDisks
-    from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-    from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.secondary.receive.content import CompressedPages, Part
-    from checkpointd.secondary.replica.export import ImageExporter
-    from checkpointd.wire.frames import BytesLike
-    from checkpointd.wire.messages import Hello
+from checkpointd.wire.frames import BytesLike
+from checkpointd.wire.messages import ContentRequest, Hello
 
 log = logging.getLogger(__name__)
 

@@ -27,16 +27,16 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.cluster_record import host_id
+from checkpointd.ha.ownership import FailoverRecord, Ownership
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.machine import SecondaryMachine
 from checkpointd.secondary.machine.peer_state import EngineStatus
 from checkpointd.secondary.machine.states import PROMOTED, RETRY_NS, FailoverStep, SecondaryState, SessionState
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.ha.ownership import FailoverRecord, Ownership
     from checkpointd.secondary.machine.states import FailoverPolicy
-    from checkpointd.util.problem import Problem
 
 CLAIMS = (SecondaryState.CLAIMING, SecondaryState.CLAIMED)
 

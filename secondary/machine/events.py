@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from fractions import Fraction
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from fractions import Fraction
+from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.util.problem import Problem
 
+if TYPE_CHECKING:
     from checkpointd.ha.fencing.base import FenceResult, HostProbe
-    from checkpointd.ha.ownership import Ownership, Side
-    from checkpointd.hypervisor.base import EndReason
-    from checkpointd.util.problem import Problem
     from checkpointd.wire.messages import Hello
     from checkpointd.wire.server import Peer
 

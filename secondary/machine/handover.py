@@ -6,16 +6,10 @@ reply depends only on stored or current state, so a restarted secondary returns 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.secondary.machine import problems
-from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, SecondaryState
+from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, MachineState, SecondaryState
 from checkpointd.wire.messages import HandoverOutcome, HandoverReply
-
-if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.secondary.machine.states import MachineState
 
 
 def from_machine(machine: MachineState, term: int, epoch: int) -> HandoverReply | None:

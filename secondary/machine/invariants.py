@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from checkpointd.secondary.machine.problems import invariant_violated
 from checkpointd.secondary.machine.states import FailoverStep, MachineState, SecondaryState
-
-if TYPE_CHECKING:
-    from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,10 +36,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 from fractions import Fraction
-from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import interrupted
-from checkpointd.ha.ownership import FailoverPhase, Side
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import handshake, invariants, problems
@@ -57,9 +56,6 @@ from checkpointd.secondary.machine.states import (
 )
 from checkpointd.util import failpoints
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from checkpointd.ha.ownership import FailoverRecord, Ownership
 
 # ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
 # and waits for 2 s before it creates the new one.

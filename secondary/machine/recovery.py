@@ -6,15 +6,10 @@ that machine can only object.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.machine.cluster import admits
-from checkpointd.secondary.machine.states import PROMOTED, FailoverStep
-
-if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.secondary.machine.states import MachineState
-    from checkpointd.wire.messages import Hello
+from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, MachineState
+from checkpointd.wire.messages import Hello
 
 
 def is_replica_current(failed: MachineState, record: Ownership, hello: Hello, intact_epoch: int | None) -> bool:

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING
 
+from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import OldGuestStatus, PeerState
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Ownership
     from checkpointd.secondary.machine.events import Instruction, Relinquish, SecondaryEvent
-    from checkpointd.util.problem import Problem
 
 # ns; retry interval after a failure to fence, store the term or start the guest. The guest is down meanwhile, but
 # shorter intervals would overload a failing toolstack.

@@ -7,20 +7,14 @@ therefore cannot fail on its content.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
-from checkpointd.secondary.receive.budget import Reservation
-from checkpointd.secondary.receive.content import SECTIONS, Part
-from checkpointd.wire.frames import U32_MAX, FrameError, Kind, PartEnd, check_digest
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.content import SECTIONS, Part, Section
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.wire.frames import U32_MAX, BytesLike, Digester, FrameError, Header, Kind, PartEnd, check_digest
 from checkpointd.wire.messages import EVERYTHING, RANGES_MAX, Ack, Missing
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.secondary.receive.content import Section
-    from checkpointd.util.domain_info import DomainInfo
-    from checkpointd.wire.frames import BytesLike, Digester, Header
 
 # Bytes charged per frame for its header and Python objects, so that tiny frames cannot exceed the budget.
 FRAME_OVERHEAD = 512

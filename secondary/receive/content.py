@@ -5,26 +5,22 @@ A new kind of content needs a Section here and a function that commits it (docs/
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from checkpointd import native
+from checkpointd.devices.block.out_of_sync import RegionRange
 from checkpointd.secondary.receive import disk_records
-from checkpointd.wire.stream.libxl import LibxlType
-from checkpointd.wire.stream.records import split_records
+from checkpointd.secondary.receive.budget import Reservation
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import StreamError
 from checkpointd.wire.compression import CompressedPayload, ZstdCodec, unpack
-from checkpointd.wire.frames import AUDIT_ENTRY, FrameError, Kind
+from checkpointd.wire.frames import AUDIT_ENTRY, BytesLike, FrameError, Kind
 from checkpointd.wire.resync_state import ResumePoint
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.devices.block.out_of_sync import RegionRange
-    from checkpointd.secondary.receive.budget import Reservation
-    from checkpointd.util.domain_info import DomainInfo
-    from checkpointd.wire.frames import BytesLike
+from checkpointd.wire.stream.libxl import LibxlType
+from checkpointd.wire.stream.records import split_records
 
 Joined = TypeVar("Joined")
 
@@ -75,12 +71,12 @@ def _audit_fault(payload: BytesLike, info: DomainInfo) -> str | None:
 
 def _records(frames: list[BytesLike]) -> bytes:
     """Join and verify the frames of a context, whose records may span frames. Raises FrameError."""
-    disk_records = b"".join(frames)
+    records = b"".join(frames)
     try:
-        split_records(disk_records)
+        split_records(records)
     except StreamError as error:
         raise FrameError("CONTEXT", f"has an incomplete record: {error}") from None
-    return disk_records
+    return records
 
 
 def _devices(frames: list[BytesLike]) -> bytes:

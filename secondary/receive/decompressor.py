@@ -6,17 +6,11 @@ primary assumed another base, the digest of the result is wrong, and the primary
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from checkpointd import native
+from checkpointd.secondary.receive.content import CompressedPages
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.wire.compression import ZstdCodec
-from checkpointd.wire.frames import FrameError
-
-if TYPE_CHECKING:
-    from checkpointd.secondary.receive.content import CompressedPages
-    from checkpointd.wire.compression import CompressedPayload
-    from checkpointd.wire.frames import BytesLike, Digester
+from checkpointd.wire.compression import CompressedPayload, ZstdCodec
+from checkpointd.wire.frames import BytesLike, Digester, FrameError
 
 Pages = tuple[int, native.Bitmap]  # address of pfn 0, and the populated pages
 

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple, TypeAlias
 
 from checkpointd.devices.block.out_of_sync import RegionRange
 from checkpointd.devices.block.tracking.baseline import region_count
-from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from checkpointd.wire.frames import BytesLike
+from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY, BytesLike
 
 ZEROS: Final = 1  # CK_WRITE_ZEROS; this and the following constants are from csrc/write_log.h
 DATA_MAX: Final = 512 << 10  # bytes of data in one record

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable
+from typing import Protocol
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Header, Kind, seal
+from checkpointd.native import Bitmap
+from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Digester, Header, Kind, seal
 from checkpointd.wire.server import SendResult
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.native import Bitmap
-    from checkpointd.wire.frames import Digester
-
 
 # 64 MiB of pages, a multiple of 64. A primary waits 30 s for each frame, and after a restart of the secondary all
 # primaries request digests at the same time, of images that must first be read from disk.

@@ -8,17 +8,12 @@ delay acks.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from checkpointd.secondary.replica.replica import ReplicaState
+from checkpointd.secondary.replica.replica import Replica, ReplicaState
+from checkpointd.util.fs import make_private_directory
 from checkpointd.wire.stream.file_io import replacing
 from checkpointd.wire.stream.writer import write_image
-from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.secondary.replica.replica import Replica
 
 
 class ImageExporter:

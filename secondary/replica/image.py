@@ -6,28 +6,25 @@ import errno
 import logging
 import mmap
 import os
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
-from checkpointd.secondary.receive.budget import Reservation
-from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO, Part
+from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
+from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.stream.bodies import page_data_head, words_of
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record_header
-from checkpointd.util.errors import StateError
-from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-    from pathlib import Path
-
-    from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.secondary.receive.content import Part
     from checkpointd.secondary.replica.digests import PageDigester
-    from checkpointd.wire.frames import BytesLike
 
 log = logging.getLogger(__name__)
 

@@ -9,15 +9,13 @@ from __future__ import annotations
 import os
 import zlib
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
+from pathlib import Path
+from typing import Annotated, NamedTuple, TypeAlias
 
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.proc import boot_id, is_this_boot
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _MAX_STATE_BYTES = 3 << 20  # encoded; context and devices have up to 1 MiB each
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd import native
+from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import (
     AUDIT,
     COMPRESSED,
@@ -17,22 +20,18 @@ from checkpointd.secondary.receive.content import (
     UNPOPULATED,
     ZERO,
     CompressedPages,
+    Part,
 )
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.secondary.replica.digests import audit
 from checkpointd.secondary.replica.image import Image, NoSpaceError, Overlay, apply_part, words_with_memory
-from checkpointd.wire.stream.bodies import words_of
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
+from checkpointd.wire.frames import BytesLike, Digester
+from checkpointd.wire.stream.bodies import words_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from checkpointd.secondary.receive.budget import Budget
-    from checkpointd.secondary.receive.content import Part
     from checkpointd.secondary.replica.digests import PageDigester
-    from checkpointd.wire.frames import BytesLike, Digester
 
 
 class ReplicaState(StrEnum):

@@ -11,30 +11,27 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread
 from checkpointd.admin.bench.runner import Size
 from checkpointd.cluster.schema import Guest, Host
+from checkpointd.cluster.store import ClusterStore
 from checkpointd.daemon import registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.control import send_command
-from deploy.demos.cluster_rig import ClusterRig
-from deploy.demos.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.util.errors import DaemonError
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.cluster_rig import ClusterRig
+from deploy.demos.ports import free_port
 from tests.support import ROOT
 from tests.support.processes import until
 from tests.support.rigs import etcd
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.cluster.store import ClusterStore
 
 TEXT = "idle agents, with real guests and in a simulated cluster of 16 hosts and 200 guests; needs etcd"
 

@@ -5,20 +5,17 @@ from __future__ import annotations
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread
 from checkpointd.admin.bench.runner import Size
 from checkpointd.daemon import history
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "a client's longest wait at a switchover and at the loss of a host; three hosts, real etcd, default settings"
 

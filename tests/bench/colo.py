@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import random
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from queue import SimpleQueue
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
 from checkpointd.admin.bench.runner import Size
+from checkpointd.hypervisor.embedded.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.latency import answers
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.hypervisor.embedded.kv import KvClient
 
 TEXT = "COLO mode beside Remus: latency, request rate and checkpoints, divergences, and the rollback"
 

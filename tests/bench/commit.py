@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import random
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
 from checkpointd.admin.bench.runner import Size
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
 from tests.bench.null_domain import NullDomain
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the secondary's commit of an epoch, compared with a memcpy of its pages"
 

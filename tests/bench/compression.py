@@ -5,21 +5,16 @@ from __future__ import annotations
 import itertools
 import random
 import time
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 from checkpointd.admin.bench.engine import PAGE
-from checkpointd.admin.bench.results import Goal, compare, interleave, repeating
+from checkpointd.admin.bench.host_info import HostInfo
+from checkpointd.admin.bench.results import Goal, Measurement, compare, interleave, repeating
 from checkpointd.admin.bench.runner import Size
+from checkpointd.hypervisor.embedded.kv import UdpTransport
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.null_domain import NullDomain
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement
-    from checkpointd.hypervisor.embedded.kv import UdpTransport
 
 TEXT = "bytes sent compared with bytes staged, and the epoch rate with and without compression"
 

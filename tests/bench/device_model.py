@@ -9,23 +9,20 @@ from __future__ import annotations
 import random
 import tempfile
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from checkpointd.admin.bench.baselines import Evictor, scattered
 from checkpointd.admin.bench.engine import BenchError
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Measurement, compare, interleave
 from checkpointd.admin.bench.runner import Size
 from tests.bench.null_domain import NullDomain
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
 from tests.support.rigs import device_model
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the pause of an HVM guest, whose device model saves its state meanwhile, compared with a PVH guest"
 

@@ -11,11 +11,12 @@ import queue
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from checkpointd.daemon import malloc
 from checkpointd.native.write_log import FRAME_BYTES
@@ -29,9 +30,6 @@ from checkpointd.wire.frames import Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from tests.support.rigs.secondary import INFO, KEY, SEED, TAIL, SecondaryRig
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 TIMEOUT = 60.0  # s; for any reply
 HEARTBEAT = 0.02  # s; the end of a measurement is seen this much later at most

@@ -11,14 +11,15 @@ import os
 import random
 import tempfile
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
 from checkpointd.admin.bench.runner import Size
-from checkpointd.devices.block.geometry import allows_direct_io
 from checkpointd.daemon import malloc
+from checkpointd.devices.block.geometry import allows_direct_io
 from checkpointd.native import DigestKey
 from checkpointd.primary.disk.resync import BATCH
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -29,11 +30,6 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.bench import sink
 from tests.bench.disk_secondary import Cost, Part, Session, payloads
 from tests.support.fakes.disk_writes import written, zeroed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the secondary's disk path: scattered writes and a first copy, compared with plain writes and CURVE alone"
 

@@ -7,17 +7,14 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.daemon.units import parse_duration
-from deploy.demos.rig import Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.closing import Closing
-
-if TYPE_CHECKING:
-    from deploy.demos.rig import Daemon
+from deploy.demos.rig import Daemon, Rig
 
 DOMID = 4
 SYNC_TIMEOUT = 600.0  # s; how long a first copy may take: 8 GiB on a slow machine

@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from checkpointd.admin.bench.c_extension import ffi, lib
-from checkpointd.admin.bench.results import Goal, compare
+from checkpointd.admin.bench.host_info import HostInfo
+from checkpointd.admin.bench.results import Goal, Measurement, compare
 from checkpointd.admin.bench.runner import Size
 from tests.bench import sink
 from tests.bench.embedded_guest import BenchGuest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement
 
 TEXT = "the full sync, compared with bare connections, and its effect on a running guest"
 

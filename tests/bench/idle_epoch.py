@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING
 
 from checkpointd.admin.bench.baselines import Evictor
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
 from checkpointd.admin.bench.runner import Size
 from tests.bench.null_domain import NullDomain
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "an epoch with nothing dirty, of sparse maps of up to 64 GiB"
 

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import random
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 from statistics import fmean
-from typing import TYPE_CHECKING
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
 from checkpointd.admin.bench.runner import Size
+from checkpointd.hypervisor.embedded.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.hypervisor.embedded.kv import KvClient
 
 TEXT = "the latency that protection adds to a request: half an interval plus the epoch's duration"
 

@@ -5,22 +5,18 @@ from __future__ import annotations
 import shutil
 import tempfile
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
 from checkpointd.admin.bench.runner import Size
 from checkpointd.daemon.units import parse_duration
-from deploy.demos.rig import Rig
 from checkpointd.util.proc import cpu_time
+from deploy.demos.rig import Rig
 from tests.bench.embedded_guest import SYNC_TIMEOUT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "many guests on one secondary at a constant total dirty rate: median pause, memory, CPU"
 

@@ -12,10 +12,12 @@ import random
 import signal
 import socket
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
 from checkpointd.admin.bench.runner import Size
 from checkpointd.devices.block.nbd_device import MARGIN
@@ -25,10 +27,7 @@ from checkpointd.native.write_log import WriteLog, format_memory
 from tests.bench.lib import lib as bench
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from checkpointd._native import CData
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the CPU time needed to log a guest's disk writes"
 

@@ -15,25 +15,21 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.admin.bench.engine import BenchError
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Measurement, Spread
 from checkpointd.admin.bench.runner import Size
-from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.devices.net.buffer import NetworkOutput
-from checkpointd.primary.machine.scheduler import Fixed, OnDemand, Scheduler, Trigger
+from checkpointd.hypervisor.embedded.lib import ffi
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OnDemand, Scheduler, Trigger
 from tests.support.rigs.network import GUEST, Network
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.primary.machine.scheduler import IntervalPolicy
 
 TEXT = "TCP latency and throughput while output is buffered"
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from checkpointd.admin.bench.baselines import NOISE
 from checkpointd.admin.bench.engine import PAGE, BenchEngine, BenchError
 from checkpointd.native import Bitmap
 from tests.bench.lib import ffi, lib
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class NullDomain(BenchEngine):

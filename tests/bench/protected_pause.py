@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import random
 import statistics
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
-from checkpointd.admin.bench.results import Goal, compare, repeating
+from checkpointd.admin.bench.host_info import HostInfo
+from checkpointd.admin.bench.results import Goal, Measurement, compare, repeating
 from checkpointd.admin.bench.runner import Size
 from tests.bench.embedded_guest import BenchGuest, fetch
 from tests.bench.null_domain import NullDomain
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement
 
 TEXT = "complete pauses of a protected guest, compared with a cold memcpy, and while metrics are scraped"
 

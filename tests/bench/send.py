@@ -7,11 +7,13 @@ import random
 import struct
 import tempfile
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from checkpointd.admin.bench.results import Goal, compare, interleave
+from checkpointd.admin.bench.host_info import HostInfo
+from checkpointd.admin.bench.results import Goal, Measurement, compare, interleave
 from checkpointd.admin.bench.runner import Size
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendPart, Sent
@@ -24,12 +26,6 @@ from checkpointd.wire.frames import Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from tests.bench import sink
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement
 
 TEXT = "the sender, compared with bare sockets that send frames of 1 MiB"
 

@@ -19,25 +19,20 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import zmq
 
 from checkpointd.daemon import malloc
 from checkpointd.util.spawn import module_command
-from checkpointd.wire.frames import HEADER_BYTES
+from checkpointd.wire.frames import HEADER_BYTES, Header
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.server import ReplicationServer
+from checkpointd.wire.server import Peer, ReplicationServer
 from checkpointd.wire.sockets import BULK, new_context
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.wire.frames import Header
-    from checkpointd.wire.server import Peer
 
 FRAME = 1 << 20  # bytes; as large as a frame of checkpointd
 PART = 32  # frames; as many as fit an arena, by default

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
+from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
 from checkpointd.admin.bench.runner import Size
 from checkpointd.util.proc import cpu_time
 from tests.bench.embedded_guest import BenchGuest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.host_info import HostInfo
 
 TEXT = "the speed of a CPU-bound guest that is protected at 50 ms, or runs beside a protected one"
 

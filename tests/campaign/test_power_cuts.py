@@ -6,14 +6,11 @@ The regular suite runs a small sample (tests/unit/secondary/disk/test_store.py).
 from __future__ import annotations
 
 from itertools import count
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.support.chaos.power_cuts import PowerCutScenario, on_disk
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.mark.campaign

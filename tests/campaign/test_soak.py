@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from deploy.demos.rig import Daemon, Rig
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
+from deploy.demos.rig import Daemon, Rig
 from tests.support import clock
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.oracles.resources import ResourceUsage, resource_usage, status_of

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.support.rigs.switchover import PRIMARY_POINTS, RELINQUISH_POINTS, SECONDARY_POINTS, VICTIMS, interrupt
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.campaign
 

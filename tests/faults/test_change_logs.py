@@ -5,25 +5,21 @@ from __future__ import annotations
 import filecmp
 import os
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
-from deploy.demos.rig import PATIENCE, Daemon, Rig
 from checkpointd.hypervisor.embedded.domain import tracker_of
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.domain_info import DomainInfo
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig, expire
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.util.domain_info import DomainInfo
 
 UUID = "3f1c0a52-7a55-4b0e-9d43-6f1f6a0c35aa"
 METER = Path(__file__).parents[1] / "support" / "disk_meter"

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from checkpointd.daemon.agent_wake import WakeListener
 from checkpointd.daemon.control import send_command
-from deploy.demos.rig import PATIENCE, Daemon, Rig
 from checkpointd.ha import permits
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, host_id
 from checkpointd.ha.ownership import Ownership, PeerAddress
@@ -19,14 +20,11 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support import timeouts
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, wait_for_last_messages
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 
 class Member(Host):

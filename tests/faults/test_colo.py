@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from deploy.demos.proof import prove_guest
 from checkpointd.hypervisor.embedded import secondary_vm
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.hypervisor.embedded.kv import KvChecker, KvClient, KvReply
@@ -20,11 +19,12 @@ from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.primary.machine.events import CheckpointRequested
 from checkpointd.primary.machine.scheduler import ColoInterval, Trigger
-from checkpointd.secondary.guest import colo_driver as vm_driver
 from checkpointd.secondary.colo.comparator import Comparator
-from checkpointd.secondary.machine.states import SessionState
+from checkpointd.secondary.guest import colo_driver as vm_driver
 from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.secondary.machine.states import SessionState
 from checkpointd.util import failpoints
+from deploy.demos.proof import prove_guest
 from tests.support.chaos.colo_kills import VM_AND_MACHINE, VM_ONLY, run_plan, steady
 from tests.support.chaos.kill_plans import ENGINE, GUEST, MACHINE, SECONDARY_ONLY, Plan, during_failover
 from tests.support.oracles.kv_history import RecordingTransport, read_input_logs, surviving_history, unexplained_replies

@@ -20,8 +20,6 @@ from checkpointd.admin.daemons import blocked_guests
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
-from deploy.demos.proof import prove_guest, prove_image
-from deploy.demos.rig import Daemon, Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -36,6 +34,8 @@ from checkpointd.util.errors import (
     UsageError,
 )
 from checkpointd.util.spawn import module_command
+from deploy.demos.proof import prove_guest, prove_image
+from deploy.demos.rig import Daemon, Rig
 from tests.support.clock import DIRECTORY_VARIABLE, TIMED_OUT_NS
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of

@@ -6,17 +6,21 @@ import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from checkpointd.devices.block.volume import user_of
 from checkpointd.util.errors import OwnershipError
 from tests.support.processes import until
-from tests.support.rigs.embedded_hosts import NAME, UUID, assert_refused, assert_split_brain, protected, two_hosts
-
-if TYPE_CHECKING:
-    from tests.support.rigs.embedded_hosts import Hosts
+from tests.support.rigs.embedded_hosts import (
+    NAME,
+    UUID,
+    Hosts,
+    assert_refused,
+    assert_split_brain,
+    protected,
+    two_hosts,
+)
 
 
 @pytest.fixture

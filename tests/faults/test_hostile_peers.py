@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import zmq
 
-from deploy.demos.rig import Daemon, Rig
 from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context
+from deploy.demos.rig import Daemon, Rig
 from tests.support.clock import NEVER_NS, ON_REQUEST_NS
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import get, metrics_of, resource_usage, status_of, url_of

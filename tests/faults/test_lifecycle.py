@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from checkpointd.daemon.status import unsafe_settings
+from checkpointd.devices.net.base import OutputStats
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
-from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary import service
 from checkpointd.primary.machine.scheduler import BURST_EPOCHS, AdaptiveInterval
 from checkpointd.secondary.machine.events import OutOfSpace

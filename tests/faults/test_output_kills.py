@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.xen.recovery import engine_state, unplug
 from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net import tc
+from checkpointd.hypervisor.xen.recovery import engine_state, unplug
 from checkpointd.wire.messages import EngineLost, GuestCondition, Invalidate, Invalidated
 from tests.support.fakes.file_domain import DOMID, UUID
 from tests.support.processes import TIMEOUT, until

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from deploy.demos.rig import PATIENCE, Daemon, Rig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.oracles.resources import get, url_of
 from tests.support.processes import state_of, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire

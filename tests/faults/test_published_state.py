@@ -5,25 +5,21 @@ The observer runs on the driver's own thread, around each instruction, so no res
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from checkpointd.daemon import status_snapshot
+from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.metrics import Metrics
+from checkpointd.daemon.status import GuestStatus
 from checkpointd.primary.machine import events as e
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
-from tests.support.rigs.pair import MS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.daemon.history import StateChange
-    from checkpointd.daemon.metrics import Metrics
-    from checkpointd.daemon.status import GuestStatus
-    from tests.support.rigs.pair import Pair
+from tests.support.rigs.pair import MS, Pair
 
 FAULT = Problem("planted", "A planted fault.")
 

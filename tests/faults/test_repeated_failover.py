@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from deploy.demos.ports import free_port
-from deploy.demos.rig import Daemon, Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.ports import free_port
+from deploy.demos.rig import Daemon, Rig
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig, expire

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -20,9 +21,6 @@ from checkpointd.wire.frames import Header, Kind
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
 from tests.support.rigs.pair import Engine, Gate, Guest, Pair, Secondary, reserved_ports
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 MIB = REGION_BYTES
 REGIONS = 32

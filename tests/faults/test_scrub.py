@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterRig
-from deploy.demos.rig import PATIENCE
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import SplitBrainError
+from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterRig
+from deploy.demos.rig import PATIENCE
 from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks
 from tests.support.rigs.embedded_hosts import NAME, Hosts, two_hosts

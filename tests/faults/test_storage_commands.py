@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from checkpointd.admin.daemons import guests_of, query_all
-from checkpointd.devices.block import resize
 from checkpointd.cli.main import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
-from deploy.demos.rig import Rig
+from checkpointd.devices.block import resize
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError, VolumeSizeError
+from deploy.demos.rig import Rig
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 MIB = 1 << 20

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
-from checkpointd.daemon.control import send_command
 from checkpointd.ha.ownership import Side
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from tests.support.processes import until

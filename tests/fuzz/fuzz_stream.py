@@ -12,18 +12,15 @@ from __future__ import annotations
 import importlib
 import random
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream import bodies
 from checkpointd.wire.stream.libxl import Emulator, LibxlHeader, LibxlType, XlHeader, pack_xenstore
 from checkpointd.wire.stream.reader import BrokenStreamError, Record, StreamEvent, StreamReader
 from checkpointd.wire.stream.records import Layer, RecordType
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import encode, headers, record
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 Parts = list[tuple[str, bytes]]  # a stream cut into headers and records, each with its name
 

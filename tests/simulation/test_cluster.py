@@ -6,9 +6,9 @@ Besides each test's assertions, the simulation checks every reply to a client, a
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -20,9 +20,6 @@ from tests.support import ROOT
 from tests.support.simulation import bugs
 from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.event_loop import ViolationError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @pytest.fixture

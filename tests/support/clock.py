@@ -9,18 +9,16 @@ from __future__ import annotations
 import mmap
 import os
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 from unittest.mock import patch
 
 from checkpointd.secondary.machine.failure_detector import SLACK_DIVISOR
 from checkpointd.util.clock import Clock
 from tests.support import processes
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 # The two values for a failure timeout, as an option and in ns.
 ON_REQUEST, ON_REQUEST_NS = "5m", 300 * 10**9  # expires by SkippingClock.expire()

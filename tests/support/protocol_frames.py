@@ -11,8 +11,8 @@ from pathlib import Path
 
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
-from checkpointd.native import DigestKey
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.native import DigestKey
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from checkpointd import native
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.reader import Record, StreamEvent, StreamReader
-from checkpointd.wire.stream.records import Layer, RecordType
+from checkpointd.wire.stream.records import BytesLike, Layer, RecordType
 from checkpointd.wire.stream.verify import Verifier
 from checkpointd.wire.stream.writer import encode
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from checkpointd.wire.stream.records import BytesLike
 
 _STATIC = (RecordType.X86_CPUID_POLICY, RecordType.X86_MSR_POLICY, RecordType.STATIC_DATA_END)
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
+from checkpointd.admin.snapshot.writer import CaptureFailedError, CaptureLimits, SnapshotWriter
 from checkpointd.hypervisor.base import Domain, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.admin.snapshot.writer import CaptureFailedError, CaptureLimits, SnapshotWriter
 
 LIMITS = CaptureLimits(
     arena=64 << 20, mapping_budget=1 << 30, suspend_timeout_ns=60_000_000_000, max_precopy_iterations=10

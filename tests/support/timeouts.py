@@ -10,14 +10,11 @@ import json
 import os
 import sys
 from collections import UserDict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from importlib.machinery import PathFinder, SourceFileLoader
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from importlib.machinery import ModuleSpec
-    from types import ModuleType
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any
 
 # PRODUCT, or a JSON object with the seconds of each timeout that may expire; null: the product's value.
 VARIABLE = "TEST_TIMEOUTS"

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import mmap
 import os
-from typing import TYPE_CHECKING, Any, Protocol
+import random
+from collections.abc import Sequence
+from typing import Any, Protocol
 
 from checkpointd.admin.bench.c_extension import ffi, lib
 from checkpointd.admin.bench.engine import PAGE
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Sequence
 
 NOISE = os.urandom(1 << 20)  # no page of it is all zero, and none compresses
 

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import subprocess
 import time
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
 from checkpointd.admin.bench.engine import BenchError
-from checkpointd.admin.bench.guest import HypervisorCalls, measured
-from checkpointd.admin.bench.results import Goal, compare, interleave, repeating
+from checkpointd.admin.bench.guest import HypervisorCalls, MeasuredGuest, Target, measured
+from checkpointd.admin.bench.host_info import HostInfo
+from checkpointd.admin.bench.results import Goal, Measurement, compare, interleave, repeating
 from checkpointd.admin.bench.runner import Size
 from checkpointd.admin.snapshot.writer import CaptureLimits, SnapshotWriter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.admin.bench.guest import MeasuredGuest, Target
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement
     from checkpointd.admin.bench.xl_remus import DowntimeProbe
 
 TEXT = "the downtime of a Xen guest per checkpoint, compared with `xl remus`"

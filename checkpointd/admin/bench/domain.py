@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import random
 import statistics
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
-from checkpointd.admin.bench.guest import TYPES_AT_ONCE, GuestEngine, measured
-from checkpointd.admin.bench.results import compare, interleave
+from checkpointd.admin.bench.guest import TYPES_AT_ONCE, GuestEngine, Target, measured
+from checkpointd.admin.bench.host_info import HostInfo
+from checkpointd.admin.bench.results import Measurement, compare, interleave
 from checkpointd.admin.bench.runner import Size
 from checkpointd.hypervisor.base import EXTENT_PAGES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.admin.bench.guest import Target
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement
 
 TEXT = "the pause, compared with a bare suspend and resume, and with a cold memcpy of the same pages"
 

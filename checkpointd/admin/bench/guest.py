@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.admin.bench.c_extension import ffi
 from checkpointd.admin.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchEngine, BenchError
 from checkpointd.daemon.signals import exit_on_signal
-from checkpointd.hypervisor.base import EXTENT_PAGES, UnsafeOptions
+from checkpointd.hypervisor.base import EXTENT_PAGES, Domain, EndReason, UnsafeOptions
 from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import Domain, EndReason
 
 MAX_PFN = 1 << 16  # only lower pfns are measured; 256 MiB are representative of a larger guest
 TYPES_AT_ONCE = 1024  # pfns in one hypercall, at most

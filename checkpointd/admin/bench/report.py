@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
+from checkpointd.admin.bench.host_info import HostInfo
+from checkpointd.admin.bench.results import Measurement, Spread
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement, Spread
 
 SCHEMA = 1
 

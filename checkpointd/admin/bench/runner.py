@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
+import argparse
 import json
+from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from checkpointd.admin.bench import report
-from checkpointd.admin.bench.host_info import StealTime, host_info
+from checkpointd.admin.bench.host_info import HostInfo, StealTime, host_info
+from checkpointd.admin.bench.results import Measurement
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Collection, Iterable, Mapping
-
-    from checkpointd.admin.bench.host_info import HostInfo
-    from checkpointd.admin.bench.results import Measurement
 
 
 class Size(Enum):

@@ -8,19 +8,18 @@ import statistics
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.admin.bench.engine import BenchError
 from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.core.lib import ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
-from checkpointd.hypervisor.xen.core import migration_detect
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from checkpointd.admin.bench.guest import MeasuredGuest
 
 

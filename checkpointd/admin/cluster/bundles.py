@@ -13,10 +13,11 @@ from __future__ import annotations
 import ipaddress
 import secrets
 import tempfile
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.admin.cluster import certificates
 from checkpointd.admin.cluster.hosts import check_name
@@ -24,9 +25,6 @@ from checkpointd.cluster.etcd import CLIENT_PORT
 from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
 from checkpointd.util import atomic
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 PEER_PORT: Final = 2380
 AUTHORITY: Final = "ca"  # the directory of the CA

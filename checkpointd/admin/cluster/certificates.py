@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import ipaddress
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.util.errors import ClusterError, UsageError
 
@@ -20,8 +21,6 @@ except ImportError as error:
         "Creating certificates needs the Python module cryptography. Run `apt install python3-cryptography`."
     ) from error
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # An expired certificate would silently prevent failovers, and etcd has no automatic renewal.
 LIFETIME: Final = timedelta(days=20 * 365)

@@ -6,33 +6,26 @@ by one timeout.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from checkpointd.cluster import etcd, rpc
-from checkpointd.cluster.reports import DomainState, GuestReport
-from checkpointd.cluster.schema import ClusterState, Desired
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
+from checkpointd.cluster.schema import ClusterState, Desired, Host
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.cluster.summary import EtcdSummary, host_name, summarize
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, host_name, summarize
 from checkpointd.daemon.config import timeout_factor
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.status import PrimaryStatus, SecondaryStatus
+from checkpointd.daemon.status import GuestStatus, PrimaryStatus, SecondaryStatus
+from checkpointd.ha.cluster_record import HostId
 from checkpointd.util import codec, selector
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError
 from checkpointd.wire.keys import KeyStore
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
-    from checkpointd.cluster.membership import Membership
-    from checkpointd.cluster.reports import HostReport
-    from checkpointd.cluster.schema import Host
-    from checkpointd.cluster.summary import ClusterSummary, GuestSummary
-    from checkpointd.daemon.status import GuestStatus
-    from checkpointd.ha.cluster_record import HostId
 
 TIMEOUT: Final = 2.0  # s until a host counts as down; an agent replies within milliseconds
 WAKE_TIMEOUT: Final = 0.5  # s; an agent that misses the wake-up polls etcd

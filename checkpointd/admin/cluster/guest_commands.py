@@ -9,17 +9,17 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
-from checkpointd.admin.cluster.client import UNCHANGED
+from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
 from checkpointd.cluster.local.pair_state import PairState
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.reports import DomainState
-from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec
+from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon.units import SECOND, format_duration
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
@@ -36,12 +36,6 @@ from checkpointd.util.errors import (
     UsageError,
 )
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.admin.cluster.client import ClusterClient, Survey
-    from checkpointd.cluster.schema import Host
 
 POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
 # s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a

@@ -10,30 +10,25 @@ import ipaddress
 import re
 import shutil
 import socket
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 from urllib.parse import urlsplit
 
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError, Membership, directory_of
-from checkpointd.cluster.schema import Desired, Host, Identity
+from checkpointd.cluster.schema import ClusterState, Desired, Host, Identity
+from checkpointd.cluster.store import ClusterStore
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
 from checkpointd.ha import permits
-from checkpointd.ha.cluster_record import host_id
+from checkpointd.ha.cluster_record import HostId, host_id
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import atomic, codec
 from checkpointd.util.errors import ClusterError, OwnershipError, StateError, UsageError
 from checkpointd.wire.keys import KeyStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-    from pathlib import Path
-
-    from checkpointd.cluster.schema import ClusterState
-    from checkpointd.cluster.store import ClusterStore
-    from checkpointd.ha.cluster_record import HostId
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 

@@ -8,32 +8,27 @@ cannot change, until `cluster recover`.
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.admin import ownership_commands, ownership_overrides
-from checkpointd.cluster import rpc
 from checkpointd.admin.cluster.client import ClusterClient
+from checkpointd.admin.ownership_overrides import OverrideReport, StoredGuest
+from checkpointd.cluster import rpc
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.reports import ReplicaState
+from checkpointd.cluster.reports import HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE, ClusterStore, read_copy
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.ha import start_gate
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Side
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util.errors import ClusterError, OwnershipError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from checkpointd.admin.ownership_overrides import OverrideReport, StoredGuest
-    from checkpointd.cluster.reports import HostReport
-    from checkpointd.ha.cluster_record import HostId
 
 _STORE_LIMIT: Final = 120.0  # s for a daemon to store the override; a secondary syncs the guest's disks first
 _POLL: Final = 0.02  # s

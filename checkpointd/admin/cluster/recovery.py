@@ -10,25 +10,20 @@ The records in a restored etcd are no evidence: a swap that has reached it may h
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.cluster import etcd, rpc, store
-from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Identity
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.cluster.reports import GuestReport, HostReport
+from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host, Identity
+from checkpointd.cluster.store import ClusterStore
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.util import codec
 from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from checkpointd.cluster.reports import GuestReport, HostReport
-    from checkpointd.cluster.schema import Host
-    from checkpointd.cluster.store import ClusterStore
-    from checkpointd.ha.cluster_record import HostId
 
 _RETRY: Final = "Then repeat `checkpointd cluster recover`."
 

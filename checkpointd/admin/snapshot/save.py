@@ -4,26 +4,21 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from checkpointd import native
+from checkpointd.admin.snapshot.writer import CaptureLimits, SnapshotWriter
 from checkpointd.daemon.signals import exit_on_signal
-from checkpointd.hypervisor.base import PAGE_SIZE, UnsafeOptions
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate
-from checkpointd.admin.snapshot.writer import CaptureLimits, SnapshotWriter
-from checkpointd.wire.stream import file_io
 from checkpointd.util.errors import StateError, UnsupportedGuestError, UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.hypervisor.base import Domain, DomainInfo
-    from checkpointd.wire.stream.records import BytesLike
+from checkpointd.wire.stream import file_io
+from checkpointd.wire.stream.records import BytesLike
 
 PRECOPY_ITERATIONS = 10  # in multiples of the guest's memory. A guest that writes faster needs a larger arena
 SUSPEND_TIMEOUT_NS = 60_000_000_000  # as in libxl

@@ -7,27 +7,21 @@ from __future__ import annotations
 
 import errno
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.native import TOO_MANY, DigestKey
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain
+from checkpointd.native import TOO_MANY, CaptureResult, DigestKey
 from checkpointd.primary.machine.next_epoch import PrecopyBudget
 from checkpointd.primary.memory.capture import MemoryCapture
-from checkpointd.wire.stream.bodies import words_of
-from checkpointd.wire.stream.remus import RemusStream
 from checkpointd.util.errors import DirtyLogLostError, HypervisorError, NativeError, ProtectionLostError
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.messages import SEED_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.hypervisor.base import Domain
-    from checkpointd.native import CaptureResult
-    from checkpointd.wire.stream.records import BytesLike
+from checkpointd.wire.stream.bodies import words_of
+from checkpointd.wire.stream.records import BytesLike
+from checkpointd.wire.stream.remus import RemusStream
 
 
 @dataclass(frozen=True, slots=True)

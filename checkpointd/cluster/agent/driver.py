@@ -12,6 +12,7 @@ import logging
 import queue
 import select
 import threading
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,10 +28,13 @@ from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer
-from checkpointd.cluster.schema import Drain
-from checkpointd.cluster.summary import EtcdSummary, summarize
+from checkpointd.cluster.schema import ClusterState, Drain, Host
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.background import BackgroundCall
+from checkpointd.daemon.history import StateChange
+from checkpointd.ha.cluster_record import ClusterRecord, HostId
 from checkpointd.util import codec
+from checkpointd.util.clock import Clock
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, problem_of
 from checkpointd.util.problem import Problem
@@ -38,18 +42,11 @@ from checkpointd.util.wake import Wake
 from checkpointd.wire.keys import KeyStore
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
     from checkpointd.cluster.agent.metrics import AgentMetrics
     from checkpointd.cluster.local.resource_manager import LocalHost
-    from checkpointd.cluster.schema import ClusterState, Host
     from checkpointd.cluster.store import ClusterStore
-    from checkpointd.cluster.summary import ClusterSummary
     from checkpointd.daemon.agent_wake import WakeListener
     from checkpointd.daemon.config import AgentOptions
-    from checkpointd.daemon.history import StateChange
-    from checkpointd.ha.cluster_record import ClusterRecord, HostId
-    from checkpointd.util.clock import Clock
 
 log = logging.getLogger(__name__)
 

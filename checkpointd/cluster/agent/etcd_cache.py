@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from checkpointd.cluster.machine.actions import Swap, UpdateSpec
-
-if TYPE_CHECKING:
-    from checkpointd.cluster.schema import ClusterState, GuestSpec
-    from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.cluster.schema import ClusterState, GuestSpec
+from checkpointd.ha.cluster_record import ClusterRecord
 
 
 class EtcdCache:

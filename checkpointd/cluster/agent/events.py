@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, assert_never
+from collections.abc import Callable
+from typing import assert_never
 
 from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.schema import ClusterState, Host
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import StateChange
-from checkpointd.ha.cluster_record import Cause
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.cluster.schema import ClusterState, Host
-    from checkpointd.ha.cluster_record import ClusterRecord, HostId
-    from checkpointd.util.problem import Problem
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
+from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 

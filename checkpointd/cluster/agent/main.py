@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.admin.daemons import blocked_guests
 from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.schema import ClusterState
 from checkpointd.daemon import logs, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.history import HistoryWriter
@@ -21,7 +22,6 @@ from checkpointd.util.errors import ClusterError
 
 if TYPE_CHECKING:
     from checkpointd.cluster.agent.driver import Agent
-    from checkpointd.cluster.schema import ClusterState
     from checkpointd.cluster.store import ClusterStore
     from checkpointd.daemon.config import AgentOptions
 

@@ -7,26 +7,21 @@ run directory, and queries their control sockets. Every agent exports its own vi
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Final, Literal
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any, Final, Literal
 
+from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
-from checkpointd.cluster.summary import GuestState
+from checkpointd.cluster.summary import ClusterSummary, GuestState
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import Metrics
 from checkpointd.ha.cluster_record import Cause
 from checkpointd.util.errors import CheckpointdError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from prometheus_client import Metric
-
-    from checkpointd.cluster.summary import ClusterSummary
 
 log = logging.getLogger(__name__)
 

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import json
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.reports import HostReport
+from checkpointd.cluster.rpc import RpcClient
+from checkpointd.cluster.schema import Host
+from checkpointd.ha.cluster_record import HostId
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.cluster.rpc import RpcClient
-    from checkpointd.cluster.schema import Host
-    from checkpointd.ha.cluster_record import HostId
 
 
 def digest(encoded: object) -> str:

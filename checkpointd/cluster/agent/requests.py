@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster.local.pair_state import PairState, pair_state
 from checkpointd.cluster.local.probes import Probes
-from checkpointd.cluster.schema import GuestSpec, Host
+from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from checkpointd.cluster.local.resource_manager import LocalHost
-    from checkpointd.cluster.schema import ClusterState
     from checkpointd.daemon.config import AgentOptions
-    from checkpointd.util.problem import Problem
 
 STATUS_TIMEOUT: Final = 1.0  # s for the daemons; less than `checkpointd status` waits for the agent
 

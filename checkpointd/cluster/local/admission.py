@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import argparse
 import shlex
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from checkpointd.cluster.local import volumes
 from checkpointd.daemon import options
-from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor
 from checkpointd.hypervisor.capacity import available_memory, measure
 from checkpointd.primary.preflight.gather import gather_local
 from checkpointd.primary.preflight.local_checks import run_checks
@@ -25,12 +25,6 @@ from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError, problem_of
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import CheckRequest
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from checkpointd.daemon.config import SecondaryOptions
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 
 class _RefusedError(Exception):

@@ -5,20 +5,16 @@ description, which reaches the standby in the guest's spec.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen import inspection
+from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.hypervisor.xen.toolstack.xl import XlConfig
 from checkpointd.primary.preflight.peer_checks import check_cpu, check_device_model, parse_version
 from checkpointd.primary.preflight.result import Verdict
-from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import hex_words, parse_words
-
-if TYPE_CHECKING:
-    from checkpointd.util.domain_info import DomainInfo
 
 
 def with_requirements(info: DomainInfo) -> DomainInfo:

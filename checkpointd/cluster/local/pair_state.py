@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.util.codec import serializable
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from checkpointd.ha.ownership import Ownership
 
 
 @serializable

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from checkpointd.daemon.background import BackgroundCall
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Mapping
 
 Key = TypeVar("Key", bound="Hashable")
 Result = TypeVar("Result")

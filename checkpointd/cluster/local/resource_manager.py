@@ -7,11 +7,12 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from pathlib import Path
+from typing import Any, Final, TypeAlias
 
 import checkpointd
 from checkpointd.admin.switchover import hand_over
@@ -28,17 +29,18 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
-from checkpointd.cluster.schema import Desired
+from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.daemon import options, paths, registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.control import send_command
-from checkpointd.daemon.status import PrimaryStatus, SecondaryStatus
+from checkpointd.daemon.registry import DaemonEntry
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import permits, start_gate
-from checkpointd.ha.start_rules import StartAttempt
-from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.ownership import TRACKED, PeerAddress, Side
-from checkpointd.hypervisor.base import EndReason, LocalGuest, UnsafeOptions
+from checkpointd.ha.start_rules import StartAttempt
+from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
@@ -57,16 +59,6 @@ from checkpointd.util.errors import (
 )
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_stopped
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
-
-    from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
-    from checkpointd.daemon.registry import DaemonEntry
-    from checkpointd.daemon.status import ReplicaStatus
-    from checkpointd.ha.cluster_record import ClusterRecord
-    from checkpointd.hypervisor.base import DomainInfo
 
 log = logging.getLogger(__name__)
 

@@ -11,10 +11,11 @@ import os
 import signal
 import subprocess
 import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from checkpointd.daemon import paths, registry
 from checkpointd.daemon.options import ENVIRONMENT_PREFIX
@@ -22,9 +23,6 @@ from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError
 from checkpointd.util.proc import HostIdentity, boot_id, identify, is_alive, kill, kill_and_wait
 from checkpointd.util.spawn import last_message, module_command, start_detached
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 AGENT_UNIT: Final = "checkpointd.service"
 KILL_TIMEOUT: Final = 60.0  # s; a killed engine has unmapped a large guest by then, unless the kernel hangs

@@ -7,24 +7,19 @@ renamed last. So after a crash, a volume at the guest's path is either in the re
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from checkpointd.daemon import paths
 from checkpointd.devices.block import allocation
 from checkpointd.devices.block.journal_superblock import journal_of
-from checkpointd.daemon import paths
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import REPLICAS, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import REPLICAS, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.errors import OwnershipError, VolumeError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.ha.store import OwnershipStore
-    from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 
 
 @contextmanager

@@ -7,16 +7,14 @@ be killed at any point of it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from checkpointd.cluster.reports import HostReport
-    from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
-    from checkpointd.ha.cluster_record import ClusterRecord, HostId
-    from checkpointd.util.problem import Problem
+from checkpointd.cluster.reports import HostReport
+from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+from checkpointd.ha.cluster_record import ClusterRecord, HostId
+from checkpointd.util.problem import Problem
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

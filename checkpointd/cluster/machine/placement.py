@@ -7,15 +7,12 @@ because the standby's own admission is final.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState
-
-if TYPE_CHECKING:
-    from checkpointd.cluster.machine.actions import View
-    from checkpointd.cluster.reports import HostReport
-    from checkpointd.cluster.schema import GuestSpec, Host
-    from checkpointd.ha.cluster_record import HostId
+from checkpointd.cluster.machine.actions import View
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaState
+from checkpointd.cluster.schema import GuestSpec, Host
+from checkpointd.ha.cluster_record import HostId
 
 FIRST_COPIES_MAX: Final = 2  # to one host at a time; more would share its link and disks, and all finish later
 PAGE_BYTES: Final = 4096

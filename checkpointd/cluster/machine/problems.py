@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from checkpointd.ha.cluster_record import ClusterRecord
 
 NO_QUORUM: Final = Problem(
     "no-quorum",

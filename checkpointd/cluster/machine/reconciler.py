@@ -11,26 +11,19 @@ missing. Only timers and back-offs are kept in memory, and safety depends on non
 
 from __future__ import annotations
 
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
-from checkpointd.cluster.reports import DomainState, EngineState, ReplicaState
-from checkpointd.cluster.schema import Desired, Drain
-from checkpointd.ha.cluster_record import Cause
-from checkpointd.util.domain_info import EndReason
-
-if TYPE_CHECKING:
-    from collections.abc import Set as AbstractSet
-
-    from checkpointd.cluster.reports import GuestReport
-    from checkpointd.cluster.schema import Guest, GuestSpec, Host
-    from checkpointd.ha.cluster_record import ClusterRecord, HostId, StoredRecord
-    from checkpointd.util.domain_info import DomainInfo
-    from checkpointd.util.problem import Problem
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState
+from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId, StoredRecord
+from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.problem import Problem
 
 SECOND: Final = 1_000_000_000  # ns, as are all times here
 # For another host's agent to reply, or to do its part. That includes several polls, and an election in etcd.

@@ -15,13 +15,11 @@ import signal
 import stat
 import struct
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from checkpointd.devices.block import geometry
 from checkpointd.devices.block.volume import loop_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CONTROL: Final = "/dev/mapper/control"
 SECTOR: Final = 512  # bytes

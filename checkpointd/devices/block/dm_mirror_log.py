@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.block import dm, loop
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 # The log's format (drivers/md/dm-log.c): magic, version, number of regions; from byte 1024 on a bit for each region,
 # which is 1 if the region is in sync.

@@ -10,14 +10,11 @@ import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeAlias
+from pathlib import Path
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 from checkpointd.util import codec
 from checkpointd.util.high_water import HighWaterMark
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
 
 BLOCK: Final = 4096  # bytes; no disk has larger sectors, so block-aligned data can be written with direct I/O
 SLOTS: Final = 2

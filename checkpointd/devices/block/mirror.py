@@ -14,29 +14,24 @@ import os
 import select
 import threading
 import time
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.block import dm, dm_mirror_log
-from checkpointd.devices.block.io_stall import DeviceProgress
+from checkpointd.devices.block.dm import Device
+from checkpointd.devices.block.io_stall import DeviceProgress, Stall
 from checkpointd.devices.block.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
 from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.devices.block.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
 from checkpointd.devices.block.tracking import dm_era
-from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.devices.block.tracking.tracker import Tracker
+from checkpointd.native.write_log import REGION_BYTES, WriteLog
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-
-    from checkpointd.devices.block.dm import Device
-    from checkpointd.devices.block.io_stall import Stall
-    from checkpointd.devices.block.tracking.tracker import Tracker
-    from checkpointd.native.write_log import WriteLog
-    from checkpointd.util.domain_info import DomainInfo
 
 log = logging.getLogger(__name__)
 

@@ -27,10 +27,9 @@ starts from the table that it finds.
 from __future__ import annotations
 
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from checkpointd.devices.block.dm import MirrorStatus
+from checkpointd.devices.block.dm import MirrorStatus
 
 HEALTHY: Final = "AA"  # MirrorStatus.devices while neither the volume nor the NBD device has returned an error
 

@@ -5,17 +5,15 @@ The constants are named as in <linux/nbd-netlink.h>, <linux/nbd.h> and <linux/ge
 
 from __future__ import annotations
 
+import socket
 import struct
 import subprocess
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.netlink import NetlinkSocket, attribute, read_attributes
-
-if TYPE_CHECKING:
-    import socket
 
 _NETLINK_GENERIC = 16
 _GENL_ID_CTRL, _CTRL_CMD_GETFAMILY = 16, 3

@@ -6,16 +6,13 @@ import logging
 import os
 import threading
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from checkpointd.devices.block.nbd_machine import NbdAction, NbdMachine, NbdObservation
+from checkpointd.devices.block.nbd_server import NbdServer
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.devices.block.nbd_server import NbdServer
-    from checkpointd.util.clock import Clock
 
 log = logging.getLogger(__name__)
 

@@ -31,13 +31,15 @@ import os
 import select
 import socket
 import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.mirror_machine import HEALTHY
-from checkpointd.devices.block.nbd_device import MARGIN, TIMEOUT, KernelNbd
+from checkpointd.devices.block.nbd_device import MARGIN, TIMEOUT, KernelNbd, NbdDevices
 from checkpointd.devices.block.nbd_machine import ServerState
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
@@ -49,11 +51,7 @@ from checkpointd.util.fs import make_private_directory
 from checkpointd.util.spawn import lock_memory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
-
     from checkpointd._native import CData
-    from checkpointd.devices.block.nbd_device import NbdDevices
 
 log = logging.getLogger(__name__)
 

@@ -6,13 +6,11 @@ The client has one end of a socket pair, so there is no handshake. Requests are 
 from __future__ import annotations
 
 import errno
+import socket
 import struct
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-if TYPE_CHECKING:
-    import socket
-
-    from checkpointd.devices.block.geometry import Geometry
+from checkpointd.devices.block.geometry import Geometry
 
 REQUEST: Final = struct.Struct(">IHHQQI")  # magic, flags, command, cookie, offset, length
 REPLY: Final = struct.Struct(">IIQ")  # magic, errno, cookie

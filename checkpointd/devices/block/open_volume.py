@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from checkpointd.devices.block import loop
 from checkpointd.devices.block.statx import inode_id
 from checkpointd.devices.block.volume import identity
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class OpenVolume(NamedTuple):

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import re
 from array import array
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, region_count
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 # Incomplete regions whose sectors are tracked individually, at up to 500 bytes each. A resync has far fewer in
 # progress, but the guest's writes can touch every region. Of the others, only complete chunks are remembered.

@@ -16,14 +16,12 @@ import socket
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from checkpointd.devices.block import nbd_transmission
+from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.write_set import RUN, Extent, WriteSet, apply_extents
 from checkpointd.util.errors import StateError
-
-if TYPE_CHECKING:
-    from checkpointd.devices.block.geometry import Geometry
 
 log = logging.getLogger(__name__)
 

@@ -9,13 +9,11 @@ kernel, so any process can take over or remove the devices of a dead secondary.
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING, Final
+import socket
+from typing import Final
 
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.nbd_device import MARGIN, KernelNbd
-
-if TYPE_CHECKING:
-    import socket
 
 _PREFIX: Final = "ckpt-overlay-"  # of the NBD devices' names; the UUID and the disk follow
 

@@ -6,14 +6,12 @@ device has grown, xen-blkback reports the new size to the guest.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 from checkpointd.devices.block import dm, geometry, loop
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class DiskSize(NamedTuple):
@@ -48,7 +46,9 @@ def grow(run_dir: Path, uuid: str) -> dict[str, DiskSize]:
     """
     smaller = {disk: size for disk, size in sizes(uuid).items() if size.disk < size.volume}
     for disk, size in smaller.items():
-        from checkpointd.devices.block.nbd_server import NbdServer  # imported late: it loads compiled code, and xl may wait
+        from checkpointd.devices.block.nbd_server import (
+            NbdServer,  # imported late: it loads compiled code, and xl may wait
+        )
 
         try:
             if (server := NbdServer(run_dir, uuid)).directory.exists():

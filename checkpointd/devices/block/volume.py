@@ -6,14 +6,12 @@ import errno
 import fcntl
 import os
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.block.statx import file_id
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 # Bytes at each end of a block device that is_blank() reads. Partition tables, file systems, LVM, LUKS and RAID all
 # keep their metadata there, and reading a whole device would take hours.

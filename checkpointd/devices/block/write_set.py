@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from checkpointd.native.async_write import WRITES_MAX
-from checkpointd.native.extents import ExtentList
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from checkpointd.native.extents import Runs
+from checkpointd.native.extents import ExtentList, Runs
 
 RUN: Final = 1 << 20  # the most bytes that are written at once; larger writes are no faster
 # An entry of table(), which is a struct ck_extent_entry: the disk's index, whether it has data, start, end.

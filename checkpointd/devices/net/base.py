@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import functools
 import os
+import socket
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol, Self
 
 from checkpointd.devices.net.packet_mirror import mirror_socket_pair
-
-if TYPE_CHECKING:
-    import socket
-    from typing import Self
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,29 +19,26 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import sys
 import threading
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
-from checkpointd.native.netbuf import NetBuffer
 from checkpointd.devices.net import state, tc
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.devices.net.checks import check_interface
 from checkpointd.devices.net.packet_mirror import mirror_socket_pair
 from checkpointd.devices.net.packet_socket import open_capture
 from checkpointd.devices.net.state import OutputState, PluggedInterface
+from checkpointd.native.netbuf import NetBuffer
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, is_this_boot
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
-
-    from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from checkpointd.native import bpf_redirect
 from checkpointd.devices.net import tc
+from checkpointd.native import bpf_redirect
 from checkpointd.util.problem import Problem
 
 InterfaceProblems = Mapping[str, Problem]  # by interface name; interfaces without a problem are omitted

@@ -9,15 +9,13 @@ from __future__ import annotations
 import os
 import socket
 import struct
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.net import tc
 from checkpointd.devices.net.rtnetlink import Netlink
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _RARP: Final = 0x8035  # ethertype, RFC 903
 _VLAN_TAG: Final = 0x8100  # ethertype, IEEE 802.1Q

@@ -18,11 +18,11 @@ import threading
 from contextlib import ExitStack, suppress
 from typing import Final
 
-from checkpointd.native import bpf_redirect
 from checkpointd.devices.net import packet_socket, tc
 from checkpointd.devices.net.checks import check_interface
 from checkpointd.devices.net.packet_mirror import MAX_RECORD
 from checkpointd.devices.net.rtnetlink import Netlink
+from checkpointd.native import bpf_redirect
 from checkpointd.util.errors import HypervisorError
 
 _RETRY: Final = (errno.EAGAIN, errno.ENOBUFS, errno.ENETDOWN)  # the vif may take the frame later

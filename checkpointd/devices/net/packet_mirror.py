@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Iterator
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 _HEADER: Final = struct.Struct("<HHIQQ")  # struct ck_mirror_record: kind, interface, length, output epoch, number
 

@@ -8,11 +8,9 @@ traffic class, flow label, Ethernet padding, and TCP's window, timestamps, PSH a
 from __future__ import annotations
 
 import struct
+from collections.abc import Hashable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
+from typing import Final, NamedTuple, TypeAlias
 
 FIN: Final = 0x01  # TCP flags, RFC 9293
 SYN: Final = 0x02

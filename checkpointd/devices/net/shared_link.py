@@ -11,16 +11,12 @@ from __future__ import annotations
 import re
 import socket
 import struct
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from checkpointd.util.netlink import NLM_F_DUMP, NetlinkSocket, attribute, read_attributes
+from checkpointd.util.netlink import NLM_F_DUMP, Attributes, NetlinkSocket, attribute, read_attributes
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from checkpointd.util.netlink import Attributes
 
 _RTM_GETLINK, _RTM_GETROUTE = 18, 26
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_LINK, _IFLA_QDISC, _IFLA_MASTER = 1, 3, 5, 6, 10

@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.util import codec
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)

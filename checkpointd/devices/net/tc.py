@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from checkpointd.native import bpf_redirect
 from checkpointd.devices.net.rtnetlink import EGRESS, INGRESS, Netlink
+from checkpointd.native import bpf_redirect
 
 NAME: Final = "checkpointd"  # of checkpointd's filters in `tc filter show`; the target follows after a colon
 FIRST: Final = 1  # pref of checkpointd's filters: the lowest runs first, and 1 is the minimum

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem
 
 CHECK_TIMEOUT: Final = 30.0  # s; ipmitool takes 20 s to report an unreachable BMC, and the operator should see that
 

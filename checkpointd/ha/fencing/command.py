@@ -16,16 +16,12 @@ from __future__ import annotations
 
 import shutil
 import threading
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
-from checkpointd.ha.fencing.base import CHECK_TIMEOUT, FenceResult, HostFence
+from checkpointd.ha.fencing.base import CHECK_TIMEOUT, FenceResult, FenceTarget, HostFence
 from checkpointd.ha.fencing.program import run_program
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from checkpointd.ha.fencing.base import FenceTarget
 
 OUTPUT_SHOWN: Final = 1024  # characters at the end of a command's output that are reported
 # Limits concurrent checks across all guests. Most query the same host, whose BMC accepts few IPMI sessions.

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
 
-from checkpointd.ha.fencing.base import CHECK_TIMEOUT, FenceResult, HostFence
+from checkpointd.ha.fencing.base import CHECK_TIMEOUT, FenceResult, FenceTarget, HostFence
 from checkpointd.ha.fencing.fence_agent import Deadline, FenceAgent, FenceAgentError
 from checkpointd.ha.fencing.shared_result import DeviceResult, share
+from checkpointd.util.fence_device import FenceDevice
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from checkpointd.ha.fencing.base import FenceTarget
-    from checkpointd.util.fence_device import FenceDevice
 
 STATUS_INTERVAL: Final = 0.5  # s between two queries while the power is still on; a BMC accepts few sessions
 # ns for which one check serves all guests. Each guest checks once a minute, and must not reuse its own last result.

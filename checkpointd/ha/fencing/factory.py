@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
 
+from checkpointd.ha.fencing.base import FenceTarget, HostFence
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.fencing.device import DeviceFence
-from checkpointd.util.fence_device import normalized_address
+from checkpointd.util.fence_device import FenceDevice, normalized_address
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from checkpointd.ha.fencing.base import FenceTarget, HostFence
-    from checkpointd.util.fence_device import FenceDevice
 
 
 class FenceOptions(Protocol):

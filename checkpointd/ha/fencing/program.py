@@ -11,11 +11,9 @@ import select
 import signal
 import subprocess
 import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+from typing import Final
 
 OUTPUT_KEPT: Final = 256 << 10  # bytes at the end of the output; the metadata of a fence agent has about 10 KiB
 READ_SIZE: Final = 64 << 10  # bytes; the capacity of a pipe

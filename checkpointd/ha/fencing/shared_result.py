@@ -11,20 +11,16 @@ import fcntl
 import os
 import stat
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import BinaryIO
 
+from checkpointd.ha.fencing.fence_agent import Deadline
 from checkpointd.ha.fencing.program import POLL_INTERVAL
 from checkpointd.util import codec
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-    from typing import BinaryIO
-
-    from checkpointd.ha.fencing.fence_agent import Deadline
 
 
 @codec.serializable

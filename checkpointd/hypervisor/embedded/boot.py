@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 from uuid import uuid4
 
 from checkpointd.daemon import paths
@@ -25,9 +25,6 @@ from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.domain_info import DOMID_MAX, identity_of
 from checkpointd.util.errors import CheckpointdError, UsageError
 from checkpointd.util.spawn import module_command, set_process_title
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 PORT_BASE = 47000  # UDP; by default a guest listens at 127.0.0.1, on the port PORT_BASE + domid
 MEMORY_MAX = 1 << 44  # bytes; frame numbers have 32 bits

@@ -8,33 +8,28 @@ import socket
 import struct
 import sys
 import threading
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from checkpointd.devices.block.io_stall import PendingCalls
+from checkpointd.devices.block.io_stall import PendingCalls, Stall
 from checkpointd.devices.block.tracking import era_map
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.tracker import Tracker
+from checkpointd.devices.net.base import OutputStats
+from checkpointd.devices.net.packet_mirror import mirror_socket_pair
 from checkpointd.hypervisor.base import DomainInfo, EndReason, NullSupervisor, SavedConfig
 from checkpointd.hypervisor.embedded import protocol, records, toolstack
 from checkpointd.hypervisor.embedded.host import REASONS
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
+from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.volume import NAME
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
-from checkpointd.devices.net.base import OutputStats
-from checkpointd.devices.net.packet_mirror import mirror_socket_pair
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from checkpointd.devices.block.io_stall import Stall
-    from checkpointd.hypervisor.embedded.protocol import Message
-    from checkpointd.util.problem import Problem
-
+from checkpointd.util.problem import Problem
 
 COPY_BATCH = 4096  # regions per request, to stay within the maximum message size
 ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cost little

@@ -8,17 +8,15 @@ import signal
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
+from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import is_listening
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, open_pidfd, proc_shows_own_namespace
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.base import HostIdentity
 
 FIRST_REPLY_TIMEOUT = 1.0  # s; a host replies within a millisecond, unless it is stopped
 # After a reboot the guest moves to the directory of the next free domid, and another host may claim the old one.

@@ -13,25 +13,22 @@ import signal
 import socket
 import time
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from checkpointd.daemon import paths
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.embedded import inputlog, protocol
+from checkpointd.hypervisor.embedded.domain_dir import DomainDir
 from checkpointd.hypervisor.embedded.lib import HOST_POINTS, arm, check, ffi, lib
+from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.volume import BLOCK, NAME, EmbeddedVolume
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import DomainBusyError, HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.hypervisor.embedded.domain_dir import DomainDir
-    from checkpointd.hypervisor.embedded.protocol import Message
 
 # The default size of the output buffer in bytes. At 1000 replies per second it lasts for minutes without an ack.
 OUTPUT_LIMIT = 16 << 20

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.devices.block import open_volume
 from checkpointd.daemon import paths
-from checkpointd.ha.failover_log import lost
+from checkpointd.devices.block import open_volume
+from checkpointd.devices.block.open_volume import OpenVolume
+from checkpointd.ha.failover_log import FailoverLog, lost
+from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import (
     PAGE_SIZE,
@@ -18,12 +22,14 @@ from checkpointd.hypervisor.base import (
     EndReason,
     LocalGuest,
     NoCompleteCheckpointError,
+    ReplicaView,
 )
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.embedded import incoming, toolstack, volume
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.domain_dir import (
+    LastDomain,
     last_domain_file,
     namespace_directory,
     read_all,
@@ -39,15 +45,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import ReplicaView
-    from checkpointd.hypervisor.embedded.domain_dir import LastDomain
 
 QUERY_TIMEOUT = 0.5  # s for all hosts to report their guests' states; one normally takes a millisecond
 DESTROY_GRACE = 2.0  # s for a host to accept a destroy request, and again to close its disk, before it is killed

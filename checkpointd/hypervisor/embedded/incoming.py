@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -28,6 +29,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig, bind
+from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
@@ -36,10 +38,7 @@ from checkpointd.util.proc import identify, is_alive, is_this_boot
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
     from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.hypervisor.embedded.protocol import Message
 
 # Seconds that a promoted guest waits for its UDP address. The old host has exited or released it, but the kernel may
 # still be closing its socket.

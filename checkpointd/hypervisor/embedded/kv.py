@@ -11,13 +11,11 @@ import random
 import socket
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from checkpointd.util.errors import CheckpointdError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 RETRY = 0.1  # seconds until a request is retried; a reply is buffered for one epoch, so sooner gains nothing
 REQUEST_TIMEOUT = 10.0  # seconds until a request fails; a failover takes about two

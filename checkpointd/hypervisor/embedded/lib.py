@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.native import check_up_to_date
 from checkpointd.util import failpoints
@@ -15,8 +16,6 @@ try:
 except ImportError as error:
     raise NativeError(f"Cannot load the compiled module checkpointd._embedded: {error}. {REINSTALL_HINT}") from error
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 __all__ = ["arm", "check", "ffi", "lib"]
 

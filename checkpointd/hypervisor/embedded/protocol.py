@@ -11,15 +11,13 @@ import json
 import os
 import socket
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 from checkpointd.util import errors
 from checkpointd.util.errors import HostLostError, HypervisorError
 from checkpointd.util.fs import short_socket_path
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 Message = dict[str, Any]
 

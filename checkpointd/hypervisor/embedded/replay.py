@@ -9,19 +9,16 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import check, ffi, lib
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-    from typing import Any
 
 BLOCK: int = lib.DISK_BLOCK  # bytes
 _STAMPS = struct.Struct("<240xQQ")  # struct disk_stamp in csrc/guest.h, at the end of each 256 bytes

@@ -14,9 +14,10 @@ import select
 import socket
 import struct
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import incoming, protocol
@@ -26,9 +27,6 @@ from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.volume import BLOCK
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _STEP = struct.Struct("=QQI4x")  # struct mirrored_step in csrc/nic.h: step, last input, kind. A datagram follows
 ADDRESS_BYTES: int = ffi.sizeof("struct datagram")  # before the payload of a datagram: the peer's address

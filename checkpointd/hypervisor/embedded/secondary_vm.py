@@ -11,28 +11,26 @@ import os
 import socket
 import subprocess
 import threading
+from collections.abc import Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
+from checkpointd.devices.net.packets import Datagram
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, ReplicaView
 from checkpointd.hypervisor.embedded import incoming, protocol, volume
 from checkpointd.hypervisor.embedded.lib import ffi, lib
+from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES, FRAME_MAX, discard_frames
 from checkpointd.native import Bitmap
-from checkpointd.devices.net.packets import Datagram
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
     from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.hypervisor.base import ReplicaView
-    from checkpointd.hypervisor.embedded.protocol import Message
 
 RECEIVE_BATCH = 64  # frames per call of receive(), so that the main thread keeps serving heartbeats
 QUEUE_BYTES = 4 << 20  # of each direction of the NIC, if net.core.wmem_max allows it; a frame takes about 1 KiB

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import time
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,8 +20,6 @@ from checkpointd.util.proc import ProcessWatch, is_stopped
 from checkpointd.util.spawn import last_message, module_command, start_detached
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
     from checkpointd.hypervisor.embedded.boot import BootConfig
 
 BALLOON_BATCH = 4096  # pfns per request: less than 48 KiB of JSON, which is within MESSAGE_MAX

@@ -12,7 +12,7 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.devices.block import geometry, open_volume
 from checkpointd.devices.block.tracking.change_log import ChangeLog
@@ -22,9 +22,6 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.lib import check, lib
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.fs import lock_failed
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 log = logging.getLogger(__name__)
 

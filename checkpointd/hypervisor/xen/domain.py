@@ -10,29 +10,24 @@ import select
 import threading
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from checkpointd.devices.block.mirror import MirroredDisks
+from checkpointd.devices.net.base import NullOutput, OutputBuffer
 from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, UnsafeOptions
-from checkpointd.hypervisor.xen.core.devices import device_changes, devices_of, require_supported, unbufferable
-from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M
+from checkpointd.hypervisor.xen.core import migration_detect
+from checkpointd.hypervisor.xen.core.devices import Device, device_changes, devices_of, require_supported, unbufferable
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
+from checkpointd.hypervisor.xen.core.vifs import GuestNetwork, obstacles_for
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
-from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
-from checkpointd.hypervisor.xen.core.vifs import GuestNetwork, obstacles_for
-from checkpointd.devices.net.base import NullOutput
+from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, start_time
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.hypervisor.xen.core.devices import Device
-    from checkpointd.devices.net.base import OutputBuffer
 
 log = logging.getLogger(__name__)
 

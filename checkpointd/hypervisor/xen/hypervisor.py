@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import threading
 import uuid as uuids
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
+from checkpointd.devices.block.open_volume import OpenVolume
+from checkpointd.devices.net import state as output_state
+from checkpointd.devices.net.checks import check_host
+from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, DomainState, EndReason, LocalGuest
+from checkpointd.hypervisor.base import DomainInfo, DomainState, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.capacity import available_memory
-from checkpointd.hypervisor.xen.toolstack import eligibility
-from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
-from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
+from checkpointd.hypervisor.xen.core import migration_detect, versions
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.disks import config as disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.last_domain import LastDomains
-from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
@@ -27,24 +31,13 @@ from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.scratch import tested_releases
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
-from checkpointd.hypervisor.xen.core import migration_detect
-from checkpointd.hypervisor.xen.toolstack import autostart, lifecycle, permissions, requirements, xl
+from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
-from checkpointd.devices.net import state as output_state
-from checkpointd.devices.net.checks import check_host
+from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, machine_boot
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from contextlib import AbstractContextManager
-    from pathlib import Path
-
-    from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.hypervisor.base import UnsafeOptions
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices

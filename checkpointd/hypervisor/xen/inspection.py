@@ -11,20 +11,17 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.core import versions
-from checkpointd.hypervisor.xen.core import migration_detect
+from checkpointd.hypervisor.xen.core import migration_detect, versions
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
 
 PRIVCMD: Final = Path("/dev/xen/privcmd")
 _GUEST_TYPE: Final = Path("/sys/hypervisor/guest_type")

@@ -9,18 +9,15 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
 from checkpointd.util import codec
 from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from contextlib import AbstractContextManager
-    from pathlib import Path
 
 log = logging.getLogger(__name__)
 

@@ -10,37 +10,32 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.status import WarmDomainStatus
-from checkpointd.ha.ownership import FailoverPhase
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore import garp, receiver
 from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH, Feed
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
-from checkpointd.hypervisor.xen.restore.receiver import XlReceiver, XlTimeouts
-from checkpointd.hypervisor.xen.scratch.context_check import UNVERIFIED
+from checkpointd.hypervisor.xen.restore.receiver import DomainControl, XlReceiver, XlTimeouts
+from checkpointd.hypervisor.xen.scratch.context_check import UNVERIFIED, ContextCheck
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirements
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
-from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
     from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
-    from checkpointd.hypervisor.xen.restore.receiver import DomainControl
-    from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 
 log = logging.getLogger(__name__)
 

@@ -9,22 +9,20 @@ from __future__ import annotations
 import struct
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.colo.context import CPU_RECORD, CheckpointContext, cpu_policy, entries
-from checkpointd.hypervisor.xen.domain import STATIC_RECORDS_MAX
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, ffi, lib
+from checkpointd.hypervisor.xen.core.versions import XenVersion
+from checkpointd.hypervisor.xen.domain import STATIC_RECORDS_MAX
 from checkpointd.hypervisor.xen.scratch import hypercall_guest
 from checkpointd.hypervisor.xen.scratch.domain import MEMORY, ScratchDomain
 from checkpointd.hypervisor.xen.scratch.hypercall_guest import COUNTER, UNUSED, Program
 from checkpointd.hypervisor.xen.toolstack.lifecycle import runs_as_unit
 from checkpointd.native import Bitmap
-from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.xen.core.versions import XenVersion
+from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
 
 VCPUS: Final = 2  # the second stays offline, so that the two counts of the domain information differ
 ROUNDS: Final = 2  # the second shows that the first has rearmed the dirty log and the suspend

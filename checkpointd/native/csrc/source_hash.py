@@ -8,10 +8,7 @@ Not part of any package: the build scripts and checkpointd.native run this file 
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 
 
 def sources(path: Path) -> list[Path]:

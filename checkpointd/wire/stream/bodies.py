@@ -7,9 +7,11 @@ kept: receivers ignore them, and senders write 0. Source: Xen, docs/specs/libxc-
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Protocol, Self
+from typing import ClassVar, Protocol, Self
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream.records import (
     PAGE_SIZE,
     PFN_MASK,
@@ -20,10 +22,6 @@ from checkpointd.wire.stream.records import (
     RecordType,
     check_size,
 )
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 
 class Body(Protocol):

@@ -8,13 +8,10 @@ STATIC_DATA_END after the last static record, where a receiver of version 3 infe
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from checkpointd.wire.stream.reader import Content, Record
 from checkpointd.wire.stream.records import OPTIONAL, V3_ONLY, ImageHeader, Layer, RecordType
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 class Converter:

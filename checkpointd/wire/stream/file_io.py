@@ -7,15 +7,12 @@ import os
 import stat
 import sys
 import tempfile
-from typing import TYPE_CHECKING, BinaryIO, cast
+from collections.abc import Iterator
+from typing import BinaryIO, cast
 
 from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import StreamError, UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.wire.stream.writer import Sink
+from checkpointd.wire.stream.writer import Sink
 
 _CHUNK = 1 << 20  # bytes of one read
 # Compressed bytes per zstd call. Four bytes can expand to 128 KiB (a block of one repeated byte), so one call returns

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream.bodies import PageData
 from checkpointd.wire.stream.file_io import read_chunks
 from checkpointd.wire.stream.reader import Record, StreamReader
 from checkpointd.wire.stream.records import Layer, RecordType
 from checkpointd.wire.stream.verify import Shape, Verifier
 from checkpointd.wire.stream.writer import encode
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)

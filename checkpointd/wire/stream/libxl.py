@@ -11,12 +11,10 @@ import json
 import struct
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import ClassVar, Self
 
 from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from checkpointd.wire.stream.records import BytesLike
+from checkpointd.wire.stream.records import BytesLike
 
 LIBXL_IDENT = b"LibxlFmt"
 LIBXL_VERSION = 2

@@ -22,9 +22,11 @@ allocates memory only for bytes that have arrived, and rejects a length above RE
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream.libxl import (
     LIBXL_IDENT,
     LIBXL_OPTION_BE,
@@ -52,10 +54,6 @@ from checkpointd.wire.stream.records import (
     padding_of,
     type_name,
 )
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
 
 # COLO may put a CHECKPOINT_STATE where the next epoch's first libxc record is expected. This is unambiguous: a libxc
 # record of type 5 (X86_PV_VCPU_EXTENDED) has at least 8 bytes.

@@ -21,16 +21,13 @@ order. Sources: those of writer.py and libxl.py.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream.bodies import page_data_head
 from checkpointd.wire.stream.libxl import LibxlHeader, LibxlType, XlHeader
 from checkpointd.wire.stream.records import BATCH_MAX, PAGE_SIZE, RECORD_HEADER, BytesLike, RecordType
 from checkpointd.wire.stream.writer import check_static, check_tail, record, record_header
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 WORD = 8  # bytes of a pfn word
 ZERO_PAGES = 256  # pages of zeros in one record: 1 MiB, as large as a record of an arena

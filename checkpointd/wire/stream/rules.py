@@ -10,6 +10,7 @@ import struct
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream.bodies import count_pages
 from checkpointd.wire.stream.libxl import (
     LIBXL_OPTION_LEGACY,
@@ -35,7 +36,6 @@ from checkpointd.wire.stream.records import (
     PageType,
     RecordType,
 )
-from checkpointd.util.errors import StreamError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -12,9 +12,9 @@ continue.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from checkpointd.wire.stream.bodies import iter_words
 from checkpointd.wire.stream.libxl import LibxlHeader, LibxlType, XlHeader
@@ -23,6 +23,7 @@ from checkpointd.wire.stream.records import (
     OPTIONAL,
     PFN_MASK,
     RECORD_HEADER,
+    BytesLike,
     DomainHeader,
     DomainType,
     ImageHeader,
@@ -31,11 +32,6 @@ from checkpointd.wire.stream.records import (
     type_name,
 )
 from checkpointd.wire.stream.rules import ERROR, NOTE, Severity, header_faults, libxc_faults, libxl_faults
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from checkpointd.wire.stream.records import BytesLike
 
 # Findings that are kept. Later ones are only counted, because a hostile stream could cause millions.
 FINDINGS_MAX = 1000

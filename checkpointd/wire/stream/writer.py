@@ -6,10 +6,12 @@ that writes to a raw descriptor must handle short writes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Protocol
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream.bodies import page_data_head
-from checkpointd.wire.stream.reader import Record
+from checkpointd.wire.stream.reader import Content, Record
 from checkpointd.wire.stream.records import (
     BATCH_MAX,
     HEADERS_SIZE,
@@ -28,13 +30,6 @@ from checkpointd.wire.stream.records import (
     padding_of,
     split_records,
 )
-from checkpointd.util.errors import StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from checkpointd.wire.stream.reader import Content
-
 
 _KNOWN_TYPES = frozenset(PageType)
 

@@ -6,16 +6,13 @@ import argparse
 import json
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.bench.real_guest import results, trials
 from tests.support.docs import report
 from tests.support.lab.paths import ROOT, LabError, Place
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 PLOT = ROOT / "docs/reports/performance/real_guest.png"
 CRASHES_MAX = 3  # of the guest in one run; more are unlikely to be the emulator's fault

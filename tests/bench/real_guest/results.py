@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
+from pathlib import Path
 
 UNPROTECTED, SUSPEND_ONLY, COLO, XL_REMUS = "unprotected", "suspend only", "COLO", "xl remus"
 LOADS = IDLE, INSIDE, OUTSIDE = "idle", "pgbench inside", "clients outside"

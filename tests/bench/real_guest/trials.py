@@ -9,10 +9,10 @@ import shutil
 import subprocess
 import tempfile
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -32,18 +32,12 @@ from tests.bench.real_guest.results import (
 from tests.support.lab import bare_suspend, daemons, database, machine, provision, requirements
 from tests.support.lab.database import DATABASE, DRIVE, UUID
 from tests.support.lab.guests import ADDRESS
-from tests.support.lab.paths import HOSTS, SUITES, LabError
+from tests.support.lab.machine import Machine
+from tests.support.lab.paths import HOSTS, SUITES, LabError, Place
 from tests.support.lab.requirements import run
-from tests.support.lab.rig import PROTECT_LIMIT, Rig
+from tests.support.lab.rig import PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import Wire
 from tests.support.lab.tellers import PSQL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from tests.support.lab.machine import Machine
-    from tests.support.lab.paths import Place
-    from tests.support.lab.rig import RunningGuest
 
 HERE = Path(__file__).parent
 WINDOW = 3.0  # s of virtual time that each load is measured; 30 epochs, and a minute of the wall clock

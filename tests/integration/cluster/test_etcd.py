@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.cluster import etcd
 from checkpointd.admin.cluster import certificates
+from checkpointd.cluster import etcd
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.store import ClusterStore
-from deploy.demos.etcd import EtcdCluster
 from checkpointd.ha.cluster_record import Cause
 from checkpointd.util.errors import ClusterError, UsageError
 from checkpointd.util.problem import Problem
+from deploy.demos.etcd import EtcdCluster
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.etcd import client_of, etcd_cluster, example_guest, example_host, join, store_of, write_bundle
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 import zmq
@@ -21,9 +22,6 @@ from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError
 from checkpointd.wire import sockets
 from checkpointd.wire.keys import KeyPair
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 LONG = 120.0  # s; a timeout that no test waits for
 

@@ -16,11 +16,11 @@ from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain
 from checkpointd.cluster.store import ClusterStore
-from deploy.demos.etcd import EtcdCluster
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
+from deploy.demos.etcd import EtcdCluster
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, store_of
 
 A, B, C = (example_host(name, number) for number, name in enumerate(("alpha", "beta", "gamma"), 1))

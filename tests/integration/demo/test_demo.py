@@ -17,10 +17,10 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.daemon import control, registry
-from deploy.demos import scenario
-from deploy.demos.rig import Daemon
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
+from deploy.demos import scenario
+from deploy.demos.rig import Daemon
 from tests.support import timeouts
 from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
 from tests.support.processes import until

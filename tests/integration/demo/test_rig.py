@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import signal
 import subprocess
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from deploy.demos.rig import Rig
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_close_kills_the_children_of_daemons(tmp_path: Path) -> None:

@@ -6,23 +6,18 @@ import os
 import select
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from checkpointd.hypervisor.base import Disks, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from tests.support.oracles.shadow_disk import ShadowDisk
-from tests.support.rigs.backends import dying_engine
+from tests.support.rigs.backends import EmbeddedRig, Table, dying_engine
 from tests.support.rigs.host_processes import PATIENCE, wait_step
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import Disks, Domain, DomainInfo
-    from tests.support.rigs.backends import EmbeddedRig, Table
 
 SIZE = 8 << 20  # bytes
 LOAD = "disk:500@2"  # 1000 writes a second, all over the disk

@@ -6,7 +6,8 @@ import errno
 import os
 import select
 import signal
-from typing import TYPE_CHECKING
+import socket
+from pathlib import Path
 
 import pytest
 
@@ -17,14 +18,17 @@ from checkpointd.hypervisor.embedded.incoming import BIND_TIMEOUT
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
-from tests.support.rigs.backends import CLEAN, CONTEXT_MAX, PEEK, dying_engine, nothing_received, page, sender
+from tests.support.rigs.backends import (
+    CLEAN,
+    CONTEXT_MAX,
+    PEEK,
+    EmbeddedRig,
+    dying_engine,
+    nothing_received,
+    page,
+    sender,
+)
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
-
-if TYPE_CHECKING:
-    import socket
-    from pathlib import Path
-
-    from tests.support.rigs.backends import EmbeddedRig
 
 
 def test_find_by_domid_and_uuid_returns_guest(backend: EmbeddedRig) -> None:

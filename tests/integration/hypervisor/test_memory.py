@@ -9,7 +9,6 @@ import signal
 import socket
 import struct
 import threading
-from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 import pytest
@@ -20,11 +19,8 @@ from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import stop_process
-from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, page, sender
+from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, EmbeddedRig, page, sender
 from tests.support.rigs.host_processes import free_port, wait_step
-
-if TYPE_CHECKING:
-    from tests.support.rigs.backends import EmbeddedRig
 
 NO_TIMEOUT = struct.pack("ll", 0, 0)  # a struct timeval
 

@@ -5,20 +5,15 @@ from __future__ import annotations
 import errno
 import os
 import select
-from typing import TYPE_CHECKING
+import socket
 
 import pytest
 
+from checkpointd.devices.net.base import OutputBuffer
 from checkpointd.hypervisor.embedded.lib import ffi
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.backends import nothing_received, sender, wait_buffered
+from tests.support.rigs.backends import EmbeddedRig, nothing_received, sender, wait_buffered
 from tests.support.rigs.host_processes import free_port, wait_step
-
-if TYPE_CHECKING:
-    import socket
-
-    from checkpointd.devices.net.base import OutputBuffer
-    from tests.support.rigs.backends import EmbeddedRig
 
 pytestmark = pytest.mark.embedded_only("tests/system/xen covers the output of Xen guests")
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
+from checkpointd.daemon.status import ColoStatus
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
@@ -18,12 +21,6 @@ from checkpointd.wire.frames import Vouch
 from checkpointd.wire.mirror_client import MirrorLink
 from tests.support.processes import until
 from tests.support.rigs.pair import MS, Engine, Pair, pair_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from checkpointd.daemon.status import ColoStatus
 
 HOUR = 3_600_000 * MS
 

@@ -16,9 +16,9 @@ import select
 import socket
 import struct
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -29,9 +29,6 @@ from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.colo.tcp_stream import TcpStream, Verdict
 from checkpointd.wire.messages import Divergence
 from tests.support.rigs.network import CLIENT, CLIENT6, CLIENT_MAC, GUEST, GUEST6, GUEST_MAC, Host, skip_reason
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 # <linux/tcp.h>, <linux/udp.h>, <linux/sockios.h>
 REPAIR, REPAIR_QUEUE, QUEUE_SEQ, REPAIR_OPTIONS, TIMESTAMP, REPAIR_WINDOW = 19, 20, 21, 22, 24, 29

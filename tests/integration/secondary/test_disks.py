@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -17,10 +18,6 @@ from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 from tests.support.status import problem_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 MIB = 1 << 20
 SIZE = 4 * MIB

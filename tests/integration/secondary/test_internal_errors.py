@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -25,10 +27,6 @@ from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.internal_errors import bug, fail_at_instruction, recover_quickly
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, ScriptedEngine, SecondaryLab, lab_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 SIZE = 1 << 20
 GUEST = replace(INFO, disks={"xvda": SIZE})

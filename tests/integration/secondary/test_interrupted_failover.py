@@ -17,7 +17,6 @@ from typing import Any
 
 import pytest
 
-from deploy.demos.ports import free_port
 from checkpointd.ha.ownership import Side
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryState
@@ -26,6 +25,7 @@ from checkpointd.util.spawn import module_command
 from checkpointd.wire import messages as m
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
+from deploy.demos.ports import free_port
 from tests.support import ROOT
 from tests.support.clock import SkippingClock, long_timeouts
 from tests.support.fakes.disk_writes import written, zeroed

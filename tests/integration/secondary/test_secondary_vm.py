@@ -5,19 +5,23 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from checkpointd.admin import daemons, ownership_commands
+from checkpointd.devices.block.overlay import DiskOverlay
+from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
+from checkpointd.devices.net.packets import Datagram, Packet
 from checkpointd.ha.failover_log import lost
 from checkpointd.ha.fencing.base import FenceResult
-from checkpointd.hypervisor.base import PAGE_SIZE, NoCompleteCheckpointError
+from checkpointd.ha.ownership import FailoverRecord
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, NoCompleteCheckpointError, ReplicaView
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
-from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
-from checkpointd.devices.net.packets import Datagram
 from checkpointd.secondary.disk import files
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -32,15 +36,6 @@ from tests.support.fakes.xl_guest import STATIC
 from tests.support.internal_errors import fail_at_instruction, recover_quickly
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
-    from checkpointd.devices.net.packets import Packet
 
 SIZE = 1 << 20
 GUEST = replace(INFO, disks={"xvda": SIZE})

@@ -15,9 +15,9 @@ from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.secondary import service
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.receive.content import Part
-from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,10 +23,6 @@ from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 from tests.support.status import problem_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 MIB = 1 << 20
 SIZE = 4 * MIB

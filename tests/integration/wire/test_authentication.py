@@ -6,7 +6,7 @@ import logging
 import socket
 import struct
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 import zmq
@@ -19,9 +19,6 @@ from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_conte
 from checkpointd.wire.zap import Authenticator
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, descriptors, resident_bytes
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class Watch:

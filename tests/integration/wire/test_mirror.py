@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import pytest
 
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind, decode_records
 from checkpointd.wire.frames import Vouch
 from checkpointd.wire.mirror_client import BACKLOG, BATCH, WINDOW, WINDOW_TIMEOUT_NS, MirrorLink
-from checkpointd.wire.sockets import BULK, dealer
+from checkpointd.wire.sockets import BULK, Endpoint, dealer
 from tests.support.processes import until
 from tests.support.rigs.wire import LIMIT_S, SESSION, TERM, Rig
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from checkpointd.wire.sockets import Endpoint
 
 
 def connect(rig: Rig, endpoint: Endpoint | None = None) -> MirrorLink:

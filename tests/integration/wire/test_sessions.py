@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 import zmq
@@ -20,9 +21,6 @@ from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, INFO, LIMIT_S, MIB, SESSION, TERM, Rig, Secondary, descriptors, pages
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_session_opens_and_heartbeats_are_acknowledged(rig: Rig) -> None:

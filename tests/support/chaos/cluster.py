@@ -19,25 +19,24 @@ import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from deploy.demos.etcd import EtcdCluster, Member
 from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
+from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, Machine, create_bridge, parse_in_box, run
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.processes import command_line, until
 from tests.support.rigs.fork_server import forking
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     Repair = Callable[[], object]
 
 HOSTS = ("alpha", "beta", "gamma")

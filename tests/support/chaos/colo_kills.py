@@ -11,11 +11,13 @@ import shutil
 import signal
 import threading
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import HostLostError
 from checkpointd.util.proc import with_environment
+from deploy.demos.rig import Daemon
 from tests.support.chaos import kill_plans
 from tests.support.chaos.kill_plans import (
     BOTH_COPIES,
@@ -49,11 +51,6 @@ from tests.support.rigs.daemon_clocks import clock_of, expire, reported
 from tests.support.rigs.fork_server import running
 from tests.support.rigs.host_processes import wait_exit
 from tests.support.rigs.installation import DOMID, Installation, check_exit, resume
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from deploy.demos.rig import Daemon
 
 VM = "secondary-vm"  # as a victim, and as the copy to promote in `status`
 VM_ONLY: Victims = frozenset({VM})  # the primary's host fails later, once the guest is protected again

@@ -18,7 +18,7 @@ import threading
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from multiprocessing.util import Finalize
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.util.errors import HostLostError, NoSuchDomainError, RefusedError, SplitBrainError
 from tests.support.chaos.kill_plans import (
@@ -60,9 +60,6 @@ from tests.support.rigs.installation import (
     wait_booted,
     wait_failover,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 ENGINE_RESTART = "300ms"  # the timeout for plans that do not restart the engine
 RANDOM_KILL_WITHIN = 1.5  # s; random kills come within this time after the guest is protected

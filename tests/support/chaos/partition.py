@@ -13,17 +13,13 @@ import signal
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment
-from tests.support.chaos.operators.machines import parse_in_box
+from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment, Guest, GuestProcess
+from tests.support.chaos.operators.machines import Machine, parse_in_box
 from tests.support.processes import until
 from tests.support.rigs.bmc import Bmc
 from tests.support.rigs.fork_server import forking
-
-if TYPE_CHECKING:
-    from tests.support.chaos.operators.deployment import Guest, GuestProcess
-    from tests.support.chaos.operators.machines import Machine
 
 SCENARIOS = ("plug", "freeze", "link", "switch")
 REPAIR = 60.0  # s until protection is restored

@@ -18,24 +18,21 @@ import errno
 import os
 import struct
 from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from checkpointd.devices.block.journal_superblock import AREAS, BLOCK, DiskState, EpochId, UndoState
 from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.native.extents import Runs
 from checkpointd.secondary.disk import DirectFile, DiskFailedError, DiskStore, JournalFullError, TooLargeError, Write
+from checkpointd.secondary.disk.files import File
+from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.resync_state import ResumePoint, Span
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-    from pathlib import Path
-
-    from checkpointd.native.extents import Runs
-    from checkpointd.secondary.disk.files import File
-    from checkpointd.wire.frames import BytesLike
 
 SECTOR = 512  # bytes; a power cut leaves each sector old or new
 DISKS = {"xvda": 16 * SECTOR, "xvdb": 8 * SECTOR}

@@ -5,15 +5,12 @@ from __future__ import annotations
 import os
 import struct
 import zlib
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from pathlib import Path
 
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.hypervisor.embedded.replay import ReplayedGuest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 UUID = "12345678-9abc-4ef0-8123-456789abcdef"
 

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from checkpointd.hypervisor.base import Disks
+from checkpointd.native import DigestKey
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
-from checkpointd.primary.disk.checksums import RegionComparer
+from checkpointd.primary.disk.checksums import LocalChecksums, RegionComparer
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, RegionsReply, RegionsRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
     from checkpointd.devices.block.tracking.tracker import Tracker
-    from checkpointd.hypervisor.base import Disks
-    from checkpointd.native import DigestKey
-    from checkpointd.primary.disk.checksums import LocalChecksums
 
 HEAD = struct.Struct("<IIQQQ")
 

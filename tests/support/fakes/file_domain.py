@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.devices.block import nbd_device
+from checkpointd.devices.net import state
+from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.hypervisor.base import EndReason, PeerEndpoint
 from checkpointd.hypervisor.xen.recovery import engine_state, machine, supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainState
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.native.library import lib
-from checkpointd.devices.net import state
-from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify, start_time
 from checkpointd.util.spawn import module_command

@@ -16,7 +16,7 @@ from tests.support import ROOT
 
 _PACKAGE = ROOT / "checkpointd"
 COMPILED = _PACKAGE.parent / ".state" / "fakes"
-CSRC = _PACKAGE / "csrc"
+CSRC = _PACKAGE / "native" / "csrc"
 XEN = _PACKAGE / "hypervisor" / "xen" / "csrc"
 declared = runpy.run_path(str(CSRC / "declared.py"))
 # struct ck_hypervisor and the types that it uses, as cffi declarations.

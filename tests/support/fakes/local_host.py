@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
@@ -16,14 +16,9 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
-from checkpointd.ha.cluster_record import Cause, StoredRecord
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
-
-    from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
-    from checkpointd.ha.cluster_record import HostId
-    from checkpointd.util.problem import Problem
+from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+from checkpointd.ha.cluster_record import Cause, HostId, StoredRecord
+from checkpointd.util.problem import Problem
 
 
 class FakeLocalHost:

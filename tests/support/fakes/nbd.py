@@ -12,12 +12,10 @@ import struct
 import threading
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from checkpointd.devices.block.nbd_device import DEAD_TIMEOUT, MARGIN
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 READ, WRITE, DISCONNECT, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 2, 3, 4, 6
 REQUEST = struct.Struct(">IIQQI")  # struct nbd_request: magic, type, handle, offset, length

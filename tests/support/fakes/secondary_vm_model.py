@@ -7,15 +7,11 @@ accepted the loss.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from checkpointd.secondary.colo import machine as colo
+from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.secondary.machine import SecondaryMachine
 
 
 class VmModel:

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from tests.support.fakes.scripts import script
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 READ = """
 for node; do

@@ -23,11 +23,11 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO
 from checkpointd.secondary.replica import Replica
+from checkpointd.util.proc import boot_id
 from checkpointd.wire.stream.bodies import TscInfo
 from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.writer import headers, record
-from checkpointd.util.proc import boot_id
 from tests.support.fakes.parts import part
 from tests.support.fakes.xl import FakeDomains
 from tests.support.processes import until

@@ -6,15 +6,12 @@ import argparse
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.support.lab import fence, image, machine, provision
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ENVIRONMENT, HOSTS, ROOT, SUITES, LabError, Place
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 EXAMPLE = """
   deploy/lab boot                       boot both hosts; builds and installs whatever is missing

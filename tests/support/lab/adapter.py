@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from checkpointd.hypervisor.base import Domain, DomainInfo, UnsafeOptions
-from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.wire.stream.records import RecordType, split_records
 from tests.support.lab.guests import TSC
 from tests.support.rigs.backends import Table

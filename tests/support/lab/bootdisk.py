@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from tests.support.lab.requirements import EFI_LOADER, run
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SIZE: Final = 16  # MiB; kernel and ramdisk take 11
 # Boot loader configurations without a prompt: syslinux for BIOS, systemd-boot for UEFI.

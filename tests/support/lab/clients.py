@@ -5,16 +5,13 @@ from __future__ import annotations
 import threading
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from checkpointd.util.closing import Closing
+from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import ADDRESS, MAC, SERVICE_PORT
 from tests.support.lab.paths import LabError
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT
-
-if TYPE_CHECKING:
-    from tests.support.lab.daemons import Daemon
-    from tests.support.lab.switch import Wire
+from tests.support.lab.switch import Wire
 
 PACE = 0.2  # s between a reply and the next request
 PROTOCOLS = 5  # beacon frames rotate through this many protocols

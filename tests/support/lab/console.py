@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self, TypeVar
 
@@ -12,8 +13,6 @@ from tests.support.lab.guests import StallReport, Tick, stall_reports, ticks
 from tests.support.lab.paths import LabError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from tests.support.lab.machine import Machine
 
 TICK_LIMIT = 240.0  # s from the creation of a guest to its first tick; 20 s on an idle machine

@@ -6,17 +6,16 @@ import inspect
 import json
 import secrets
 import shlex
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from tests.support.lab.console import Follower
 from tests.support.lab.image import VENV
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from types import ModuleType
-
     from tests.support.lab.machine import Machine
 
 LOGS = "/var/log/checkpointd"

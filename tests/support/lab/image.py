@@ -13,18 +13,13 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.support.lab import ramdisk, requirements
 from tests.support.lab.detached import Record
-from tests.support.lab.paths import DOM0_FILES, HERE, HOSTS, MANUAL, LabError, digest
+from tests.support.lab.paths import DOM0_FILES, HERE, HOSTS, MANUAL, LabError, Place, Suite, digest
 from tests.support.lab.requirements import run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.lab.paths import Place, Suite
 
 SYSTEM = """
     linux-image-amd64 initramfs-tools systemd-sysv udev kmod busybox-static e2fsprogs procps

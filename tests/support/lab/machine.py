@@ -8,20 +8,16 @@ import shlex
 import socket
 import subprocess
 import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import IO, TYPE_CHECKING
+from pathlib import Path
+from typing import IO
 
 from tests.support.lab import fence, image, requirements, switch
 from tests.support.lab.detached import WAIT_LIMIT, Process, Record
-from tests.support.lab.paths import HOSTS, LINK_NET, LabError
+from tests.support.lab.paths import HOSTS, LINK_NET, LabError, Place, Suite
 from tests.support.lab.requirements import run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
-
-    from tests.support.lab.paths import Place, Suite
 
 BOOT_LIMIT = 900.0  # s from power-on to a working `xl`; 40 s for one host when idle, 100 s for two on two cores
 OFF_LIMIT = 300.0  # s for `poweroff`, including the shutdown of guests

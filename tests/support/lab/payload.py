@@ -7,16 +7,13 @@ in a chroot of the host's suite, with that suite's pip, setuptools and compiler.
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 from tests.support.lab import ramdisk
 from tests.support.lab.image import VENV
 from tests.support.lab.paths import GUEST_FILES, ROOT, digest
 from tests.support.lab.requirements import run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 # The inputs of the installation. Symlinks in checkpointd/ point to the last three.
 SOURCES = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,8 +14,6 @@ from tests.support.lab.image import VENV
 from tests.support.lab.paths import ROOT, TOOLS, digest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
     from tests.support.lab.machine import Machine
 
 STAMP = "/var/lib/lab-provisioned"  # identifies the installed versions; written last

@@ -8,13 +8,10 @@ from __future__ import annotations
 import lzma
 import shutil
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 from tests.support.lab.requirements import run
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 
 def plant(tree: Path, root: Path, init: Path, modules: Sequence[str]) -> None:

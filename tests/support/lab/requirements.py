@@ -5,13 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tests.support.lab.paths import LabError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 # Required programs, and their Debian packages.
 PROGRAMS = {

@@ -19,20 +19,16 @@ import struct
 import subprocess
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Self
+from pathlib import Path
+from typing import Self
 
-from tests.support.lab.paths import GUEST_NET, HOSTS, LabError
+from tests.support.lab.paths import GUEST_NET, HOSTS, LabError, Place
 from tests.support.lab.requirements import run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.support.lab.paths import Place
 
 CLIENT = f"{GUEST_NET}.3"
 REMOTE_NET = "10.77.1"  # behind the router, which is .1; the client is .2

@@ -11,13 +11,10 @@ import select
 import socket
 import threading
 import time
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from checkpointd.util.closing import Closing
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
 
 RETRY = 0.15  # s; a reply is buffered for one epoch of 100 ms
 KEYS = 4

@@ -5,17 +5,14 @@ from __future__ import annotations
 import select
 import threading
 import time
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.kv import KvLoad, KvTimeoutError, UdpTransport
 from checkpointd.hypervisor.embedded.lib import lib
 from tests.support.processes import TIMEOUT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
 
 # s between a reply and the next request. A few hundred requests per second dirty a few pages per epoch, and keep the
 # input logs short enough for a quick replay.

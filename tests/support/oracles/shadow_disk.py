@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
+from checkpointd.native.write_log import WriteLog
 from tests.support.fakes.disks import records as records  # for the users of this module
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.native.write_log import WriteLog
 
 
 class ShadowDisk:

@@ -9,10 +9,12 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -20,12 +22,6 @@ from checkpointd.hypervisor.embedded.lib import ffi, lib
 from tests.support.fakes.plain_bitmap import PlainBitmap
 from tests.support.processes import stop_process
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import Domain, DomainInfo
 
 PEEK, CLEAN, FINAL = lib.CK_HARVEST_PEEK, lib.CK_HARVEST_CLEAN, lib.CK_HARVEST_FINAL
 NOTAB, XTAB = 0x0, 0xF

@@ -7,9 +7,9 @@ import socket
 import subprocess
 from pathlib import Path
 
-from deploy.demos.ports import free_port
 from checkpointd.util.closing import Closing
 from checkpointd.util.fence_device import FenceDevice
+from deploy.demos.ports import free_port
 from tests.support.processes import until
 
 AGENT = "fence_ipmilan"

@@ -4,18 +4,13 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable, Sequence
 from random import Random
-from typing import TYPE_CHECKING
 
-from checkpointd.native.write_log import WriteLogOverflowError
+from checkpointd.native.write_log import WriteLog, WriteLogOverflowError
 from checkpointd.util.errors import NativeError
 from tests.support.fakes.disks import records
 from tests.support.processes import POLL_INTERVAL
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from checkpointd.native.write_log import WriteLog
 
 BLOCK = 4096  # bytes
 MOST = 40  # blocks of one write: more than a socket buffer takes

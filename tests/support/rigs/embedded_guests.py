@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import RETRY, KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_exit
-
-if TYPE_CHECKING:
-    import subprocess
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import Domain, DomainInfo
 
 
 @dataclass

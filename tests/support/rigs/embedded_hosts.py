@@ -7,22 +7,17 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from deploy.demos.rig import PATIENCE, Rig
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from checkpointd.util.spawn import module_command
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.processes import until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig
 from tests.support.rigs.installation import wait_booted
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from deploy.demos.rig import Daemon
 
 NAME = "web"
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from checkpointd.cluster import etcd, store
 from checkpointd.admin.cluster import certificates
+from checkpointd.cluster import etcd, store
 from checkpointd.cluster.membership import CLIENT_FILES, Membership
 from checkpointd.cluster.schema import Guest, GuestSpec, Host, Identity
-from deploy.demos.etcd import EtcdCluster, Member
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.processes import TIMEOUT
 
 

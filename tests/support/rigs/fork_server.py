@@ -29,11 +29,12 @@ import subprocess
 import sys
 import tempfile
 import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 from unittest.mock import patch
 
 from checkpointd.util import failpoints
@@ -41,9 +42,6 @@ from checkpointd.util.proc import with_environment
 from checkpointd.util.spawn import module_command
 from tests.support import child_setup
 from tests.support.fakes.library import compile_library
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
 
 MESSAGE_MAX = 1 << 17  # bytes of a request; the environment has a few KiB
 DESCRIPTORS_MAX = 32  # of a request; the secondary VM, which has the most, needs half

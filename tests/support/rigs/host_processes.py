@@ -8,9 +8,9 @@ import signal
 import time
 from contextlib import suppress
 
-from deploy.demos.rig import Rig
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
+from deploy.demos.rig import Rig
 
 PATIENCE = 60.0  # s; generous, and only reached by a failing test
 SECOND = 1_000_000_000  # ns

@@ -5,11 +5,12 @@ from __future__ import annotations
 import signal
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from typing import Any, Self
 
 from checkpointd.devices.block.journal_superblock import DiskState, UndoState, journal_of, read_superblock
-from deploy.demos.proof import ProofResult, pair_logs, prove_guest, prove_image
-from deploy.demos.rig import Daemon
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import UdpTransport
@@ -18,16 +19,12 @@ from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import with_environment
+from deploy.demos.proof import ProofResult, pair_logs, prove_guest, prove_image
+from deploy.demos.rig import Daemon
 from tests.support.clock import NEVER
 from tests.support.oracles.kv_history import Clients, read_input_logs, surviving_history, unexplained_replies
 from tests.support.processes import TIMEOUT, WaitTimeoutError, command_line, send_signal, until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.ha.store import OwnershipStore
-    from checkpointd.hypervisor.base import DomainInfo
 
 DOMID = 4
 GUEST = ("--memory", "4MiB", "--disk", "4MiB")

@@ -17,18 +17,16 @@ import shutil
 import socket
 import struct
 import subprocess
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from checkpointd.util.closing import Closing
 from checkpointd.util.netlink import NetlinkSocket, attribute
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 CLONE_NEWNET = 0x40000000  # <linux/sched.h>
 THIS_NAMESPACE = "/proc/thread-self/ns/net"

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from itertools import count
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of
@@ -17,10 +18,6 @@ from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, VolumeCont
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
 from tests.support.chaos.power_cuts import MemoryLog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SIZE = 1 << 20  # bytes of the volume

@@ -12,24 +12,26 @@ import shutil
 import socket
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import ListenAddress, SecondaryAddress
-from deploy.demos.ports import free_port
-from deploy.demos.proof import ProofResult, Snapshot
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.ha import start_gate
 from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.ha.ownership import PeerAddress
 from checkpointd.ha.store import DaemonLock
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
+from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -40,6 +42,7 @@ from checkpointd.primary.disk.content import read_content
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.service import PrimaryService
+from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
@@ -47,25 +50,17 @@ from checkpointd.util.proc import kill, start_time
 from checkpointd.wire import messages
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
-from checkpointd.wire.frames import Kind
+from checkpointd.wire.frames import BytesLike, Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.mirror_client import MirrorLink
 from checkpointd.wire.sockets import Endpoint, new_context
+from deploy.demos.ports import free_port
+from deploy.demos.proof import ProofResult, Snapshot
 from tests.support import DISK_JOURNAL
 from tests.support.clock import EXPIRY_NS, ON_REQUEST_NS, OPTIONS, SkippingClock, long_timeouts
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until
 from tests.support.rigs.published import SecondaryObserver
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
-    from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
-    from checkpointd.secondary.guest.driver import GuestDriver
-    from checkpointd.wire.frames import BytesLike, Header
 
 MS = 1_000_000  # ns
 LIMIT = 60.0  # s, for any wait; only a failure reaches it

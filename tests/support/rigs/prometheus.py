@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from deploy.demos.ports import free_port
 from checkpointd.util.closing import Closing
+from deploy.demos.ports import free_port
 from tests.support import ROOT
 
 DEPLOY = ROOT / "deploy"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
@@ -11,8 +12,6 @@ from unittest.mock import patch
 from tests.support.processes import MAX_POLL_INTERVAL, TIMEOUT, WaitTimeoutError, until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from checkpointd.daemon.status import ReplicaStatus
     from checkpointd.secondary.service import SecondaryService
 

@@ -19,10 +19,10 @@ from typing import Any
 from unittest import mock
 
 from checkpointd.devices.block import dm
-from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.colo.backends import Backends
 from checkpointd.hypervisor.xen.colo.rollback import CONSOLE_PFN, STORE_PFN, DomainRollback
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
+from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib, open_libs
 from checkpointd.native import CaptureResult
 from checkpointd.secondary.receive.budget import Budget

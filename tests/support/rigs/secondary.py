@@ -8,27 +8,28 @@ from __future__ import annotations
 import os
 import struct
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING, Any, Self, cast
+from pathlib import Path
+from typing import Any, Self, cast
 
 import zmq
 
-from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
+from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
+from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
-from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor, EmbeddedRestorer
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.native import DigestKey
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
-from checkpointd.wire.stream.records import RecordType
-from checkpointd.wire.stream.writer import record
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
@@ -37,22 +38,15 @@ from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import RESYNC_ENTRY, Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.sockets import Endpoint, new_context
+from checkpointd.wire.server import Peer
+from checkpointd.wire.sockets import Context, Endpoint, new_context
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support import DISK_JOURNAL
 from tests.support.clock import ON_REQUEST_NS, TIMED_OUT_NS, SkippingClock, long_timeouts
 from tests.support.processes import until
 from tests.support.rigs.published import SecondaryObserver
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.hypervisor.base import Hypervisor
-    from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-    from checkpointd.wire.server import Peer
-    from checkpointd.wire.sockets import Context
 
 LIMIT_S = 60.0  # for any wait
 NR_PFNS = 1024

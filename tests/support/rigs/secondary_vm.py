@@ -6,28 +6,24 @@ import os
 import select
 import signal
 import threading
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-from deploy.demos.proof import ProofResult, prove_domain
+from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES
 from checkpointd.native import Bitmap
-from checkpointd.devices.net.packet_mirror import MAX_RECORD, RecordKind, decode_records
+from deploy.demos.proof import ProofResult, prove_domain
 from tests.support.rigs.backends import Table
-from tests.support.rigs.embedded_guests import capture
+from tests.support.rigs.embedded_guests import Image, Side, capture
 from tests.support.rigs.host_processes import PATIENCE, wait_exit
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
     from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.devices.net.packet_mirror import MirrorRecord
-    from tests.support.rigs.embedded_guests import Image, Side
 
 
 class ImageReplica:

@@ -4,29 +4,24 @@ from __future__ import annotations
 
 import shutil
 import signal
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.daemon.control import send_command
-from deploy.demos.rig import PATIENCE, Daemon, Rig
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import DaemonError, HypervisorError
 from checkpointd.util.proc import kill, start_time
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until, wait_stopped
 from tests.support.rigs.daemon_clocks import ClockedRig, expire
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from checkpointd.ha.ownership import Ownership
-    from checkpointd.util.domain_info import DomainInfo
 
 UUID = "6b0f5c1e-2d7a-4c58-8f43-0a9d3e7b1c22"
 NAME = "web"

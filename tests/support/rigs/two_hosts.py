@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 
+from checkpointd.util.closing import Closing
 from deploy.demos.ports import free_port
 from deploy.demos.rig import Rig
-from checkpointd.util.closing import Closing
 from tests.support.rigs.prometheus import Prometheus
 
 FIRST = 4  # domid of the first guest

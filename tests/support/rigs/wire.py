@@ -11,8 +11,10 @@ import resource
 import socket
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
@@ -21,17 +23,10 @@ from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import FrameError, Header, Kind
 from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import FromSecondary, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused
-from checkpointd.wire.server import ReplicationServer
-from checkpointd.wire.sockets import CONTROL, Endpoint, Traffic, dealer, new_context
+from checkpointd.wire.server import Peer, ReplicationServer
+from checkpointd.wire.sockets import CONTROL, Context, Endpoint, Traffic, dealer, new_context
 from tests.support.clock import ON_REQUEST_NS, SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from checkpointd.wire.server import Peer
-    from checkpointd.wire.sockets import Context
 
 LIMIT_S = 60.0  # for any wait; none comes near it
 BEAT_S = 0.02

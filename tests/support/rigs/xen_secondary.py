@@ -10,17 +10,18 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
+from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
+from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
-from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.toolstack import permissions
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
@@ -30,10 +31,6 @@ from checkpointd.wire.sockets import new_context
 from tests.support.clock import ON_REQUEST_NS, SkippingClock, long_timeouts
 from tests.support.fakes.xl import FakeDomains
 from tests.support.timeouts import LONG
-
-if TYPE_CHECKING:
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.hypervisor.base import Hypervisor
 
 # Long enough never to expire.
 PATIENT = XlTimeouts(LONG, LONG, LONG, LONG, LONG, LONG)

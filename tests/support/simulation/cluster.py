@@ -19,8 +19,7 @@ from checkpointd.cluster.reports import (
     ReplicaState,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, GuestSpec
-from checkpointd.ha import start_rules
-from checkpointd.ha import permits
+from checkpointd.ha import permits, start_rules
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
 from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryState

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.schema import ClusterState, Guest
+from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
+from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import LATENCY, EventLoop
 from tests.support.simulation.host import UUID
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.cluster.schema import GuestSpec, Host
-    from checkpointd.ha.cluster_record import ClusterRecord
-    from checkpointd.util.problem import Problem
 
 
 class Etcd:

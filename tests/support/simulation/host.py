@@ -8,11 +8,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from checkpointd.devices.block.tracking.write_evidence import INTACT
-from checkpointd.ha import start_rules
-from checkpointd.ha import start_gate
-from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, identity_of
 from checkpointd.util.errors import StateError

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from checkpointd.ha.fencing.base import FenceResult, NoFence
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, FailoverPhase, FailoverRecord, Ownership, PeerAddress, Side
@@ -16,11 +16,12 @@ from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.primary.machine.policy import PrimaryPolicy
+from checkpointd.secondary.guest.context import ServerLink
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
@@ -32,9 +33,6 @@ from tests.support.simulation.fence import SWITCHING, PowerSwitch
 from tests.support.simulation.host import NAME, UUID, Domain, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.world import World
-
-if TYPE_CHECKING:
-    from checkpointd.secondary.guest.context import ServerLink
 
 FENCE_DELAY_NS = 6 * SECOND  # --peer-timeout plus --fence-delay; a secondary with a working switch needs 3.5 s
 RESTART_NS = SECOND  # RestartSec of the units

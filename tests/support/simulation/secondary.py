@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from checkpointd.ha import start_rules
-from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.secondary.guest.context import ServerLink
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
@@ -26,9 +27,6 @@ from checkpointd.wire.server import Peer
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
 from tests.support.simulation.host import NAME, UUID, Host
 from tests.support.simulation.oracles import Data
-
-if TYPE_CHECKING:
-    from checkpointd.secondary.guest.context import ServerLink
 
 POLICY = FailoverPolicy(engine_restart_ns=15 * SECOND, late_fence_ns=5 * SECOND)  # the defaults
 PEER_TIMEOUT_NS = round(2.5 * SECOND)  # longer than the primary's, so that some faults affect only one side

@@ -10,28 +10,33 @@ import json
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.support.lab import daemons, machine
 from tests.support.lab.clients import PACE, Client
+from tests.support.lab.daemons import Daemon
 from tests.support.lab.disks import disk_scan, wait_disk_io
 from tests.support.lab.guests import ADDRESS, MAC, SERVICE_PORT, STORE_UUID, Guest
+from tests.support.lab.machine import Machine
 from tests.support.lab.paths import SUITES
-from tests.support.lab.rig import COLO, COLO_INTERVAL, FAILOVER_LIMIT, PROTECT_LIMIT, REBOOT_LIMIT, STATUS_EVERY, Rig
+from tests.support.lab.rig import (
+    COLO,
+    COLO_INTERVAL,
+    FAILOVER_LIMIT,
+    PROTECT_LIMIT,
+    REBOOT_LIMIT,
+    STATUS_EVERY,
+    Rig,
+    RunningGuest,
+)
+from tests.support.lab.switch import Wire
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.lab.daemons import Daemon
-    from tests.support.lab.machine import Machine
-    from tests.support.lab.rig import RunningGuest
-    from tests.support.lab.switch import Wire
 
 # No beacons: a secondary VM sends those of a timer late by the duration of its rollback, and replies would wait behind.
 # The load is light, because each wakeup takes milliseconds of the one emulated processor, on both hosts.

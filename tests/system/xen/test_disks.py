@@ -8,24 +8,19 @@ from __future__ import annotations
 
 import re
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
 
 import pytest
 
 from tests.support.lab import daemons, machine
-from tests.support.lab.console import CONSOLES
+from tests.support.lab.console import CONSOLES, Console
+from tests.support.lab.daemons import Daemon
 from tests.support.lab.disks import STORED, DiskProcesses, disk_scan, wait_disk_io
 from tests.support.lab.guests import STORE, STORE_UUID, STORED_TO, Guest
+from tests.support.lab.machine import Machine
 from tests.support.lab.paths import SUITES
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, REBOOT_LIMIT, Rig, RunningGuest
 from tests.support.processes import TIMEOUT, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from tests.support.lab.console import Console
-    from tests.support.lab.daemons import Daemon
-    from tests.support.lab.machine import Machine
 
 FULL_ROUNDS = 5  # power failures in a campaign
 EXIT_LIMIT = 600  # s from the operation until the daemon exits

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.support.lab.clients import Client
 from tests.support.lab.disks import STORED, wait_disk_io
+from tests.support.lab.guests import Guest
 from tests.support.lab.rig import FAILOVER_LIMIT, Rig
-
-if TYPE_CHECKING:
-    from tests.support.lab.guests import Guest
-    from tests.support.lab.switch import Wire
+from tests.support.lab.switch import Wire
 
 PVH = replace(STORED, network=True, service=True, requests=8)
 HVM = replace(PVH, name="stored-hvm", hvm=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -14,8 +15,8 @@ from checkpointd.admin import ownership_overrides
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha import start_gate
-from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, Side, VolumeContent
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.secondary.disk import DirectFile, Write
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
@@ -29,9 +30,6 @@ from checkpointd.util.errors import (
 )
 from checkpointd.util.problem import Problem
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"
 INFO = DomainInfo(WEB, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0))

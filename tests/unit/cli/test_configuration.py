@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import argparse
 import importlib
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -11,10 +13,6 @@ from checkpointd.cli import main
 from checkpointd.daemon import options, paths
 from checkpointd.daemon.config import AgentOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.util.errors import UsageError
-
-if TYPE_CHECKING:
-    import argparse
-    from pathlib import Path
 
 DAEMON_OPTIONS: dict[str, Any] = {
     "primary": PrimaryOptions,

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from checkpointd.cli import main
-from checkpointd.hypervisor.xen.core import versions
-from checkpointd.hypervisor.xen.recovery import cleanup, engine_state
 from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net import tc
 from checkpointd.devices.net.state import OutputState, PluggedInterface
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.recovery import cleanup, engine_state
 from checkpointd.util.proc import HostIdentity, boot_id
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
 

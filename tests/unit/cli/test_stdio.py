@@ -11,10 +11,10 @@ import pytest
 
 from checkpointd.cli.main import COMMANDS
 from checkpointd.daemon.history import HistoryWriter, StateChange
-from deploy.demos.ports import free_port
 from checkpointd.util.errors import KeyFileError, StateError
 from checkpointd.util.spawn import module_command
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.ports import free_port
 
 PRINTING = [["--help"], ["--version"], ["keys", "show"], *([command, "--help"] for command in COMMANDS)]
 

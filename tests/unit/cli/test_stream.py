@@ -15,11 +15,11 @@ import pytest
 import zstandard
 
 from checkpointd.cli import main as command_line
+from checkpointd.util.errors import StreamError, UsageError
 from checkpointd.wire.stream import file_io
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import record
-from checkpointd.util.errors import StreamError, UsageError
 from tests.fuzz import fuzz_stream as fuzz
 
 SAMPLES = fuzz.samples()

@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from checkpointd.devices.block.tracking.write_evidence import INTACT
-from checkpointd.ha import start_rules
-from checkpointd.ha import permits, start_gate
-from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.ha import permits, start_gate, start_rules
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe, compare
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, PeerAddress, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.errors import OwnershipError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 FIRST = ClusterRecord(1, "a", None, Cause.PROTECT)

@@ -16,8 +16,8 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.ha import start_gate
-from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 from checkpointd.util.problem import Problem

@@ -14,9 +14,7 @@ from itertools import count
 import pytest
 
 from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, NO_EVIDENCE
-from checkpointd.ha import start_rules
-from checkpointd.ha import containment
-from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import Reason, VolumeProbe, compare
 from checkpointd.ha.ownership import (
     OVERRIDE_TERM_STEP,
@@ -29,6 +27,7 @@ from checkpointd.ha.ownership import (
     VolumeContent,
     VolumeRecord,
 )
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 

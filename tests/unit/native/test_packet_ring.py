@@ -15,8 +15,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from checkpointd.devices.net.packet_mirror import (
+    MAX_RECORD,
+    MirrorRecord,
+    RecordKind,
+    decode_records,
+    mirror_socket_pair,
+)
 from checkpointd.native.library import ffi, lib
-from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records, mirror_socket_pair
 from tests.support import ROOT
 
 MOST = 200  # maximum frame size in bytes

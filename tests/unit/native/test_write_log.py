@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -14,9 +14,6 @@ from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, Wr
 from checkpointd.util.errors import NativeError
 from tests.support import ROOT
 from tests.support.fakes.disks import Writer, records
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 DISKS = (8 << 20, 3 << 20)  # bytes
 RING = 2 << 20  # bytes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 from unittest.mock import Mock, call
 
 import pytest
@@ -16,9 +16,6 @@ from checkpointd.util.errors import SplitBrainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import RESYNC_ENTRY, Kind
 from tests.support.fakes.disks import FakeDisks, records
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.mark.parametrize("buffering", [False, True])

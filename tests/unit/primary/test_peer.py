@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.peer import SecondaryPeer
 from checkpointd.wire import messages as m
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 NOTHING: Any = None
 

@@ -8,7 +8,7 @@ import resource
 import stat
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -19,9 +19,6 @@ from checkpointd.util.errors import KeyFileError
 from checkpointd.wire import keys
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
 from checkpointd.wire.sockets import is_loopback, raise_file_limit
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture

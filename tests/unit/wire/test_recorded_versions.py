@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.native import DigestKey
 from checkpointd.devices.net.packet_mirror import decode_records
+from checkpointd.native import DigestKey
 from checkpointd.wire import messages, versions
 from checkpointd.wire.frames import Channel, FrameError, Kind, Vouch, check_digest, unpack_message
 from checkpointd.wire.versions import AddedField, VersionRange

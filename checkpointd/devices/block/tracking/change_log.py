@@ -18,16 +18,17 @@ import logging
 import os
 import time
 import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import dropwhile
-from typing import TYPE_CHECKING, Annotated, Final
+from pathlib import Path
+from typing import Annotated, Final
 
-from checkpointd.devices.block.statx import file_id
 from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.devices.block.statx import file_id
 from checkpointd.devices.block.tracking import baseline as bitmaps
-from checkpointd.devices.block.tracking import write_evidence
-from checkpointd.devices.block.tracking import era_map
+from checkpointd.devices.block.tracking import era_map, write_evidence
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.write_evidence import (
@@ -41,10 +42,6 @@ from checkpointd.devices.block.tracking.write_evidence import (
 )
 from checkpointd.devices.block.volume import identity, loop_of
 from checkpointd.util import atomic, codec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-    from pathlib import Path
 
 log = logging.getLogger(__name__)
 
@@ -131,7 +128,9 @@ class ChangeLog:
     def _inspect(self, record: ChangeRecord, volume: Path) -> VolumeEvidence:
         samples = clean_samples(record.samples, self.dirty_regions(record))
         if record.closed:
-            written = self.written_since(record, volume) and not write_evidence.only_metadata_changed(volume, record.stamp)
+            written = self.written_since(record, volume) and not write_evidence.only_metadata_changed(
+                volume, record.stamp
+            )
         else:  # without a map, the kernel's accounting includes the writes of the secondary or of an untracked guest
             written = record.map_name != "" and self.written_since(record, volume)
         if written or not write_evidence.matches(volume, (*samples, *(record.fingerprint if record.closed else ()))):

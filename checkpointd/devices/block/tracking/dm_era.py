@@ -14,22 +14,19 @@ import errno
 import fcntl
 import logging
 import os
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.block import dm, loop, open_volume
+from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.tracking import era_map
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, region_count
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.tracker import Tracker
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from checkpointd.devices.block.open_volume import OpenVolume
 
 log = logging.getLogger(__name__)
 

@@ -13,13 +13,11 @@ from __future__ import annotations
 
 import struct
 from array import array
+from collections.abc import Iterator
 from enum import StrEnum
 from functools import cache
-from typing import TYPE_CHECKING, BinaryIO, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+from pathlib import Path
+from typing import BinaryIO, Final
 
 
 class EraMapFormat(StrEnum):

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.change_log import ChangeLog
 
 
 class Tracker(NamedTuple):

@@ -8,15 +8,12 @@ import os
 import stat
 import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from checkpointd.util.proc import machine_boot
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
 

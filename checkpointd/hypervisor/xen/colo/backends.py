@@ -7,18 +7,14 @@ Source: Xen, public/io/xenbus.h; Linux, frontend_changed() of xen-blkback and xe
 from __future__ import annotations
 
 import errno
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
 from checkpointd.hypervisor.xen.core.devices import DISK
-from checkpointd.hypervisor.xen.core.lib import check, lib
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, lib
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
-    from checkpointd.hypervisor.xen.core.lib import Xenstore
 
 INITIALISING, INIT_WAIT, CLOSING, CLOSED = "1", "2", "5", "6"  # enum xenbus_state
 

@@ -6,15 +6,12 @@ Source: Xen, public/arch-x86/hvm/save.h.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from checkpointd.util.errors import HypervisorError, StreamError
 from checkpointd.wire.stream.bodies import HvmParams, TscInfo
 from checkpointd.wire.stream.records import HEADERS_SIZE, RecordType, split_records
-from checkpointd.util.errors import HypervisorError, StreamError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _DESCRIPTOR = struct.Struct("<HHI")  # struct hvm_save_descriptor: type, vCPU, length
 _MSR_COUNT = struct.Struct("<I4x")  # the start of struct hvm_msr

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import threading
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 FIRST_POLL = 0.0002  # s; xenstored and the backends usually respond within this time
 LAST_POLL = 0.02  # s; the interval doubles up to this, so that polling leaves dom0's CPU to them

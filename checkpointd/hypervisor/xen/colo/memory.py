@@ -6,17 +6,14 @@ new frame, which the dirty log would miss. No page stays mapped, because a mappe
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection, Iterator
+from typing import Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 from checkpointd.native import Bitmap
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
-    from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
 
 AUDIT_PAGES = 128  # compared in each rollback; a fraction of the pages that a rollback copies
 PAGE_KIB = PAGE_SIZE // 1024

@@ -9,30 +9,25 @@ from __future__ import annotations
 import logging
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from checkpointd.devices.block import overlay_devices
 from checkpointd.devices.block.overlay_devices import OverlayDevices
-from checkpointd.ha.ownership import FailoverPhase
+from checkpointd.devices.net import isolated_port
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.xen.colo.rollback import release_domain
 from checkpointd.hypervisor.xen.core.devices import devices_of, interfaces
-from checkpointd.hypervisor.xen.disks import hotplug
 from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
-from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
-from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.toolstack import monitor
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
-from checkpointd.devices.net import isolated_port
+from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.receiver import DomainControl, XlTimeouts
+from checkpointd.hypervisor.xen.toolstack import monitor
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.proc import is_this_boot
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 
 log = logging.getLogger(__name__)
 

@@ -8,24 +8,20 @@ from __future__ import annotations
 import errno
 import threading
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import EndReason, ReplicaView
 from checkpointd.hypervisor.xen.colo.backends import Backends
 from checkpointd.hypervisor.xen.colo.context import CheckpointContext, cpu_policy, with_msrs_cleared
+from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
 from checkpointd.hypervisor.xen.colo.memory import PAGE_KIB, DomainMemory
 from checkpointd.hypervisor.xen.colo.store_ring import StoreConnection
-from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 from checkpointd.native import Bitmap
 from checkpointd.util.errors import HypervisorError, StateError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.hypervisor.base import ReplicaView
 
 TIMEOUT = 30.0  # s for each wait; the longest is for disk requests in flight, and this is Linux's timeout for those
 # s that a guest may run on, in turn, if it was paused within a xenstore request. It needs only microseconds of CPU.

@@ -15,26 +15,29 @@ import select
 import signal
 import subprocess
 import tempfile
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.devices.block.overlay_devices import OverlayDevices
+from checkpointd.devices.net.isolated_port import IsolatedPort
+from checkpointd.devices.net.packets import Packet, parse_ethernet
 from checkpointd.ha.ownership import FailoverPhase
+from checkpointd.hypervisor.base import DomainInfo, ReplicaView
+from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
-from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.devices import devices_of
 from checkpointd.hypervisor.xen.core.lib import Xenstore
+from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
+from checkpointd.hypervisor.xen.core.vifs import LinkEvents, is_connected
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
 from checkpointd.hypervisor.xen.toolstack.lifecycle import TOOLSTACK_TIMEOUT
-from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
-from checkpointd.hypervisor.xen.core.vifs import LinkEvents, is_connected
-from checkpointd.devices.net.isolated_port import IsolatedPort
-from checkpointd.devices.net.packets import parse_ethernet
+from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError, UnsupportedGuestError
 from checkpointd.util.proc import identify
@@ -42,12 +45,7 @@ from checkpointd.util.spawn import module_command
 from checkpointd.util.wake import Wake
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
     from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
-    from checkpointd.hypervisor.xen.colo.promotion import VmHost
-    from checkpointd.devices.net.packets import Packet
 
 log = logging.getLogger(__name__)
 

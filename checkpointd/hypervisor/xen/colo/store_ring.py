@@ -10,17 +10,13 @@ from __future__ import annotations
 
 import secrets
 import struct
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
-    from checkpointd.hypervisor.xen.core.lib import Xenstore
+from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, lib
 
 RING_SIZE = 1024  # bytes, for each direction
 _REQUESTS, _REPLIES = 0, RING_SIZE  # offsets in the page

@@ -5,8 +5,8 @@ names its backend node, which holds the details.
 
 Device I/O can bypass the checkpoint: disk writes and sent packets are not rolled back when the guest resumes from an
 earlier epoch. Disks must therefore be replicated (disks/), and packets buffered until their epoch is acknowledged
-(devices/net/buffer.py). Persistent grants are refused as well: a backend's writes through a mapped grant enter the dirty log
-only when it is unmapped (xen/common/grant_table.c), so the replica would miss them.
+(devices/net/buffer.py). Persistent grants are refused as well: a backend's writes through a mapped grant enter the
+dirty log only when it is unmapped (xen/common/grant_table.c), so the replica would miss them.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -22,10 +23,8 @@ from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from checkpointd.hypervisor.base import UnsafeOptions
     from checkpointd.devices.net.checks import InterfaceProblems
+    from checkpointd.hypervisor.base import UnsafeOptions
 
 DISK: Final = "vbd"
 NETWORK: Final = "vif"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import threading
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -20,8 +21,6 @@ except ImportError as error:
     raise NativeError(f"Cannot load the C extension of the Xen backend: {error}. {REINSTALL_HINT}") from error
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     Fired = list[tuple[str, str]]  # (path, token) of watches
 
 __all__ = ["EMULATORS", "Xenstore", "check", "ffi", "lib", "open_libs"]

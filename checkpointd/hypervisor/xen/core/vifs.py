@@ -13,21 +13,18 @@ from __future__ import annotations
 import errno
 import re
 import socket
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.hypervisor.xen.core.devices import EMULATED, NETWORK, interfaces
 from checkpointd.devices.net import state
 from checkpointd.devices.net.buffer import NetworkOutput
-from checkpointd.devices.net.checks import check_interfaces, policer_bursts
+from checkpointd.devices.net.checks import InterfaceProblems, check_interfaces, policer_bursts
+from checkpointd.hypervisor.xen.core.devices import EMULATED, NETWORK, Device, interfaces
 from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
     from checkpointd.hypervisor.base import DomainInfo
-    from checkpointd.hypervisor.xen.core.devices import Device
-    from checkpointd.devices.net.checks import InterfaceProblems
 
 RTMGRP_LINK, RTMGRP_TC = 1, 8  # linux/rtnetlink.h: link and tc filter events
 NETLINK_READ_SIZE: Final = 1 << 16  # bytes; the content of the events is ignored

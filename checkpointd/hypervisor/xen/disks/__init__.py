@@ -1,1 +1,1 @@
-"""Configuration and hotplug of a Xen guest's replicated disks. The replication itself is in checkpointd.devices.block."""
+"""Configuration and hotplug of a Xen guest's replicated disks. The replication is in devices/block."""

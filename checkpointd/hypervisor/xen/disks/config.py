@@ -8,19 +8,16 @@ from __future__ import annotations
 import errno
 import json
 import os
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from checkpointd.devices.block import dm, geometry
+from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.shared_storage import network_name
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.util.errors import HypervisorError, VolumeSizeError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from checkpointd.devices.block.open_volume import OpenVolume
 
 SCRIPT: Final = "block-checkpointd"
 

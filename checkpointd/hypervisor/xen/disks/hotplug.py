@@ -12,9 +12,10 @@ import fcntl
 import os
 import stat
 import subprocess
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.devices.block import dm, geometry, open_volume, resize
 from checkpointd.devices.block.journal_superblock import journal_of, read_superblock
@@ -26,9 +27,6 @@ from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY
 from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import machine_boot
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 TIMEOUT: Final = 20.0  # s for a dom0 program that normally takes milliseconds; libxl kills the script after 40 s
 # While a backend keeps guest pages mapped, the dirty log misses its reads into them. The kernel reads this parameter

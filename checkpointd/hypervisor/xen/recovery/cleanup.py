@@ -12,20 +12,19 @@ import logging
 import math
 import time
 import uuid
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.core import migration_detect
+from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, ProcessWatch, identify, kill
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
     from checkpointd.hypervisor.base import EndReason
 
 log = logging.getLogger(__name__)

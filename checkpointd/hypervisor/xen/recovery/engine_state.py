@@ -13,16 +13,14 @@ import os
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot, start_time
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 LOCK_TIMEOUT: Final = 2.0  # s; a process that only cleans up after a dead engine releases the lock sooner
 LOCK_RETRY: Final = 0.02  # s between two attempts, because flock has no timeout

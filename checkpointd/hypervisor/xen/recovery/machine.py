@@ -25,13 +25,10 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from checkpointd.wire.messages import End, EngineLost, GuestCondition, Invalidate, Invalidated, Refused
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.base import EndReason
-    from checkpointd.wire.messages import Message
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.wire.messages import End, EngineLost, GuestCondition, Invalidate, Invalidated, Message, Refused
 
 # An engine that uses more than this share of a CPU is busy, and only its heartbeat thread is delayed. A stopped or hung
 # one uses almost none. A busy engine gets BUSY_FACTOR times the heartbeat timeout.

@@ -6,8 +6,8 @@
     engine ──starts, restarts──► supervisor ──starts, restarts──► NBD server
 
 The main thread monitors the engine, as machine.py decides. With --disks, a second thread supervises the NBD server
-(devices/block/nbd_monitor.py). The process then stays after the engine has gone, until the next engine's supervisor takes over
-or the write log is removed. The NBD server keeps running when its supervisor exits or is killed.
+(devices/block/nbd_monitor.py). The process then stays after the engine has gone, until the next engine's supervisor
+takes over or the write log is removed. The NBD server keeps running when its supervisor exits or is killed.
 
 The engine starts the supervisor before it touches the guest, and writes JSON lines to its standard input
 (supervisor_handle.py): "heartbeat"; "peer", the secondary to notify; and "exit" after a clean detach, with the final
@@ -28,18 +28,21 @@ import select
 import signal
 import sys
 import threading
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from checkpointd.daemon import logs, paths
+from checkpointd.devices.block.nbd_device import NbdDevices
 from checkpointd.devices.block.nbd_monitor import NbdMonitor
 from checkpointd.devices.block.nbd_server import NbdServer
-from checkpointd.daemon import logs, paths
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.recovery import machine as m
+from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, all_threads_exited, boot_id, cpu_time, is_exiting, open_pidfd
@@ -48,12 +51,6 @@ from checkpointd.wire import messages
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.sockets import Context, Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from checkpointd.devices.block.nbd_device import NbdDevices
-    from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
 
 log = logging.getLogger("checkpointd.hypervisor.xen.recovery.supervisor")  # as a program this module is named __main__
 

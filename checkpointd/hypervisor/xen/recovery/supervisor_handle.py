@@ -8,20 +8,17 @@ import logging
 import os
 import subprocess
 import threading
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
 
+from checkpointd.hypervisor.base import PeerEndpoint
+from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
 from checkpointd.hypervisor.xen.recovery.supervisor import READY, TICK
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify, is_exiting
 from checkpointd.util.spawn import module_command, wait_until_ready
 from checkpointd.wire.messages import End, Invalidate
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import PeerEndpoint
-    from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
 
 log = logging.getLogger(__name__)
 

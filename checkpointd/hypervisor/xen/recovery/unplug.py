@@ -1,7 +1,7 @@
 """Unplugs the network output that a dead engine has left blocked, once no failover is possible (invariant 1).
 
-The output state file (devices/net/state.py) records which engine buffered the output, and whether it may be unplugged. An
-engine permits that only while no secondary can have a replica: until the first epoch is complete, and after the
+The output state file (devices/net/state.py) records which engine buffered the output, and whether it may be unplugged.
+An engine permits that only while no secondary can have a replica: until the first epoch is complete, and after the
 secondary has invalidated its replica. Otherwise the output stays blocked until a new engine contacts the secondary, or
 an operator overrides it.
 """
@@ -9,20 +9,18 @@ an operator overrides it.
 from __future__ import annotations
 
 from enum import Enum, auto
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net import tc
 from checkpointd.devices.net.buffer import unplug_orphaned
-from checkpointd.util.proc import is_this_boot
+from checkpointd.devices.net.state import OutputState
+from checkpointd.hypervisor.xen.recovery import engine_state
+from checkpointd.util.proc import HostIdentity, is_this_boot
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
-    from checkpointd.devices.net.state import OutputState
-    from checkpointd.util.proc import HostIdentity
 
 
 class UnplugResult(Enum):

@@ -8,25 +8,19 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING
 
 from checkpointd import native
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, ReplicaView
+from checkpointd.hypervisor.xen.restore.orphans import UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
-from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
-from checkpointd.wire.stream.remus import RemusStream, seal
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from checkpointd.hypervisor.base import DomainInfo, ReplicaView
-    from checkpointd.hypervisor.xen.restore.orphans import UuidReservation
-    from checkpointd.wire.stream.records import BytesLike
+from checkpointd.wire.stream.records import TYPE_SHIFT, BytesLike, PageType
+from checkpointd.wire.stream.remus import RemusStream, seal
 
 CHUNK_PAGES = 256  # per record: 1 MiB, which is all the memory that a feed uses in this process
 # Size limit of one epoch, in multiples of the guest's memory. An epoch grows when commits change pages that were

@@ -9,18 +9,15 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from checkpointd.hypervisor.xen.core.devices import EMULATED
 from checkpointd.devices.net import garp
+from checkpointd.hypervisor.xen.core.devices import EMULATED
+from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 
 log = logging.getLogger(__name__)
 

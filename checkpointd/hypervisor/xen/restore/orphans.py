@@ -14,28 +14,28 @@ from __future__ import annotations
 import logging
 import os
 import signal
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
-from checkpointd.ha.failover_log import fence_summary, lost
-from checkpointd.ha.ownership import FailoverPhase
+from checkpointd.ha.failover_log import FailoverLog, fence_summary, lost
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
-from checkpointd.hypervisor.xen.restore import garp
-from checkpointd.hypervisor.xen.restore.receiver import duplicate_uuid, unkillable
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.hypervisor.xen.restore import garp
+from checkpointd.hypervisor.xen.restore.receiver import (
+    DomainControl,
+    DomainEntry,
+    XlTimeouts,
+    duplicate_uuid,
+    unkillable,
+)
 from checkpointd.util import codec, failpoints
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, ProcessWatch, boot_id, identify, start_time
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from checkpointd.ha.failover_log import FailoverLog
-    from checkpointd.ha.ownership import FailoverRecord
-    from checkpointd.hypervisor.xen.restore.receiver import DomainControl, DomainEntry, XlTimeouts
-    from checkpointd.util.domain_info import DomainInfo
 
 log = logging.getLogger(__name__)
 

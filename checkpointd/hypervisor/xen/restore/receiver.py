@@ -24,21 +24,16 @@ import termios
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Protocol, TypeVar
+from typing import IO, Protocol, TypeVar
 
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
-from checkpointd.wire.stream.records import RecordType, split_records
-from checkpointd.wire.stream.writer import record
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.proc import identify
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from checkpointd.wire.stream.records import BytesLike
-    from checkpointd.util.proc import HostIdentity
+from checkpointd.util.proc import HostIdentity, identify
+from checkpointd.wire.stream.records import BytesLike, RecordType, split_records
+from checkpointd.wire.stream.writer import record
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

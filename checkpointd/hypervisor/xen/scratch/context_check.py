@@ -17,17 +17,14 @@ import logging
 import os
 import struct
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.xen.colo.context import CPU_RECORD, CheckpointContext, cpu_policy, entries
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 from checkpointd.hypervisor.xen.scratch.domain import MEMORY, ScratchDomain
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.base import DomainInfo
 
 log = logging.getLogger(__name__)
 

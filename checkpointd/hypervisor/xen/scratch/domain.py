@@ -19,16 +19,14 @@ import tempfile
 import threading
 import time
 import uuid
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from checkpointd.hypervisor.xen.core.lib import SCRATCH_PREFIX, each_domain, ffi
 from checkpointd.hypervisor.xen.toolstack.lifecycle import AS_UNIT
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import start_time
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 MEMORY: Final = 16  # MiB; enough for libxl's builder and for the program of the self-test
 TIMEOUT: Final = 60.0  # s for xl to create or destroy the domain; it takes under a second, and longer on a busy host

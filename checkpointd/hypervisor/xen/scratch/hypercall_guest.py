@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import struct
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 TIMEOUT: Final = 30.0  # s for each wait; it takes microseconds once the vCPU is scheduled
 POLL: Final = 0.001  # s; the program has no event channel

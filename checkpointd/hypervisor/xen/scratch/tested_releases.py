@@ -10,17 +10,14 @@ from __future__ import annotations
 import hashlib
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
-from checkpointd.hypervisor.xen.core import libraries
-from checkpointd.hypervisor.xen.core import versions
-from checkpointd.hypervisor.xen.core.lib import ffi, lib
 from checkpointd.hypervisor.xen import self_test
+from checkpointd.hypervisor.xen.core import libraries, versions
+from checkpointd.hypervisor.xen.core.lib import ffi, lib
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 log = logging.getLogger(__name__)
 

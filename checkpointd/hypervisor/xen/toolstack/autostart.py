@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from xml.sax.saxutils import escape
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 AUTOSTART: Final = Path("/etc/xen/auto")  # xl configurations that the xendomains service starts
 LIBVIRT: Final = Path("/etc/libvirt/libxl/autostart")  # XML that libvirt starts (`virsh autostart`)

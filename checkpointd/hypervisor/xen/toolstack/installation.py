@@ -10,12 +10,10 @@ import contextlib
 import glob
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from checkpointd.hypervisor.xen.core import libraries
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _PATH: Final = re.compile(rb"(?<=\0)/[\w.+/-]+(?=\0)")  # a C string that is an absolute path, and not a format
 _SCRIPTS: Final = r"/scripts$"

@@ -17,22 +17,18 @@ import subprocess
 import tempfile
 import time
 import uuid as uuids
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import IO, TYPE_CHECKING, Any, Final, Protocol
+from pathlib import Path
+from typing import IO, Any, Final, Protocol
 
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.xen.core.lib import ffi, lib
 from checkpointd.hypervisor.xen.toolstack import recreate, xl
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.spawn import module_command
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import DomainInfo
 
 log = logging.getLogger(__name__)
 

@@ -14,20 +14,16 @@ import fcntl
 import logging
 import select
 import sys
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state
-from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, XlToolstack, decide
+from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, Toolstack, XlToolstack, decide
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.spawn import module_command, start_detached
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from checkpointd.hypervisor.xen.toolstack.lifecycle import Toolstack
 
 log = logging.getLogger(__name__)
 

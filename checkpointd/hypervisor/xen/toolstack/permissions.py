@@ -15,13 +15,11 @@ import glob
 import json
 import re
 import shlex
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any, Final
 
 from checkpointd.hypervisor.xen.disks.config import is_replicated
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
 
 _PLAIN: Final = r"[^/,\x00-\x1f]*"  # neither a path nor a list of QEMU options
 _TEXT: Final = r"[^\x00]*"  # passed to the guest, or as a separate argument

@@ -21,6 +21,7 @@ import re
 import shutil
 import socket
 import subprocess
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -33,8 +34,6 @@ from checkpointd.util.errors import HypervisorError, UsageError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
     Fields = dict[str, Any]
 
 

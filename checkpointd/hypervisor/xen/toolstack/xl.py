@@ -7,16 +7,14 @@ import logging
 import os
 import subprocess
 import time
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.disks.config import is_replicated
 from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from checkpointd.admin.cluster import guest_commands
 from checkpointd.cli import main
 from checkpointd.cluster import store, summary
-from checkpointd.admin.cluster import guest_commands
 from checkpointd.cluster.etcd import put
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.machine import problems
@@ -33,7 +33,6 @@ from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
 from checkpointd.cluster.store import frozen_key
 from checkpointd.daemon.history import StateChange
-from deploy.demos.etcd import EtcdCluster
 from checkpointd.ha.cluster_record import Cause, StoredRecord
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.primary.machine.problems import volume_path_changed
@@ -42,6 +41,7 @@ from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.etcd import EtcdCluster
 from tests.support.rigs import etcd as rig
 
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})

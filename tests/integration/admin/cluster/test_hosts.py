@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.admin.cluster import certificates, hosts
 from checkpointd.cli import cluster as command
 from checkpointd.cli.main import main
 from checkpointd.cluster import store
-from checkpointd.admin.cluster import certificates, hosts
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain, Host
 from checkpointd.daemon import paths
-from deploy.demos.etcd import EtcdCluster
-from deploy.demos.ports import free_port
 from checkpointd.ha import permits
 from checkpointd.ha.cluster_record import Cause
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import ClusterError
+from deploy.demos.etcd import EtcdCluster
+from deploy.demos.ports import free_port
 from tests.support.rigs.etcd import clear, client_of, etcd_cluster, example_guest, store_of, write_bundle
 
 UUID = "00000000-0000-0000-0000-000000000001"

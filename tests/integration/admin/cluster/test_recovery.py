@@ -19,12 +19,12 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.schema import ClusterState
-from deploy.demos.etcd import EtcdCluster
 from checkpointd.ha import permits
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.etcd import EtcdCluster
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, store_of
 
 UUID = "00000000-0000-0000-0000-000000000001"

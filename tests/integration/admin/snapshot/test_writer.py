@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from checkpointd import native
-from deploy.demos.proof import Snapshot
+from checkpointd.admin.snapshot.writer import SnapshotWriter
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.records import GuestContext
-from checkpointd.admin.snapshot.writer import SnapshotWriter
-from checkpointd.wire.stream.verify import verify
 from checkpointd.util.errors import ProtectionLostError
+from checkpointd.wire.stream.verify import verify
+from deploy.demos.proof import Snapshot
 from tests.support import recorder
 from tests.support.rebuild import rebuild
 from tests.support.rigs.embedded_guests import Side

@@ -6,10 +6,12 @@ The poll interval is an hour, so every step has to follow from a wake-up.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
@@ -25,21 +27,16 @@ from checkpointd.cluster.rpc import RpcClient
 from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.config import AgentOptions
-from deploy.demos.ports import free_port
+from checkpointd.daemon.history import StateChange
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.etcd import EtcdCluster
+from deploy.demos.ports import free_port
 from tests.support.clock import SkippingClock, long_timeouts
 from tests.support.fakes.local_host import FakeLocalHost
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, join, store_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from checkpointd.daemon.history import StateChange
-    from deploy.demos.etcd import EtcdCluster
-    from checkpointd.util.problem import Problem
 
 
 class RecordingHost(FakeLocalHost):

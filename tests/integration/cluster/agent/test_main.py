@@ -4,29 +4,24 @@ from __future__ import annotations
 
 import tempfile
 import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from checkpointd.cluster import rpc
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.reports import EngineState
+from checkpointd.cluster.reports import EngineState, GuestReport
 from checkpointd.cluster.store import read_copy
 from checkpointd.daemon import registry
-from deploy.demos.cluster_rig import ClusterHost
-from deploy.demos.ports import free_port
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.util.errors import StateError
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.cluster_rig import ClusterHost
+from deploy.demos.ports import free_port
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
 from tests.support.rigs.etcd import etcd_cluster
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.cluster.reports import GuestReport
 
 
 @pytest.fixture

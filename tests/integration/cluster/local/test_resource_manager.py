@@ -20,7 +20,6 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.daemon import registry
-from deploy.demos.ports import free_port
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -29,6 +28,7 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UnsupportedGuestError
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.ports import free_port
 from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 

@@ -6,9 +6,9 @@ import select
 import socket
 import struct
 import time
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -20,9 +20,6 @@ from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, Reco
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import until
 from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, KIND, Host, Network, frame, next_text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PATIENCE = 60  # s
 PLAIN = bytes(tc.HEADER)  # the header of a frame without offloads

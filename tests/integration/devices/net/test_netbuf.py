@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.native.library import ffi
-from checkpointd.native.netbuf import NetBuffer
 from checkpointd.devices.net import tc
 from checkpointd.devices.net.base import OutputStats
+from checkpointd.native.library import ffi
+from checkpointd.native.netbuf import NetBuffer
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT, CLIENT_MAC, GUEST_MAC, SO_RCVBUFFORCE, Network, network
 

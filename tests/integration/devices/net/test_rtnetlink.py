@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from checkpointd.native import bpf_redirect
 from checkpointd.devices.net.rtnetlink import EGRESS, INGRESS, Netlink
+from checkpointd.native import bpf_redirect
 from tests.support.rigs.network import Network
 
 GONE = 2**31 - 1  # an index that no interface has

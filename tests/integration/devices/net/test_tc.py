@@ -12,10 +12,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.native import bpf_redirect
 from checkpointd.devices.net import tc
 from checkpointd.devices.net.rtnetlink import EGRESS, INGRESS, Netlink
 from checkpointd.devices.net.tc import Filter
+from checkpointd.native import bpf_redirect
 from tests.support.processes import until
 from tests.support.rigs.network import KIND, Network, frame, network, next_text
 

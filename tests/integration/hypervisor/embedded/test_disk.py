@@ -9,12 +9,13 @@ import shutil
 import signal
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from checkpointd.devices.block.tracking.baseline import SyncPoints
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import Disks, Domain, EndReason
+from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.util import failpoints
@@ -22,15 +23,8 @@ from checkpointd.util.errors import HypervisorError
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
 from tests.support.rigs.backends import Table
-from tests.support.rigs.embedded_guests import capture, client_of
+from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import Disks, Domain
-    from checkpointd.hypervisor.embedded.kv import UdpTransport
-    from tests.support.rigs.embedded_guests import Side
 
 POINTS = SyncPoints("5" * 32, 7, 9)
 SIZE = 8 << 20  # bytes

@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import asdict, replace
 from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -28,13 +28,8 @@ from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UsageError
 from checkpointd.util.problem import Problem
 from tests.support.processes import command_line, stop_process, until
-from tests.support.rigs.embedded_guests import capture, client_of
+from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.support.rigs.embedded_guests import Side
 
 
 def test_promoted_guest_resumes_at_replica_step(

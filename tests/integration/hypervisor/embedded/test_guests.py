@@ -19,10 +19,10 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.wire.stream.writer import write_image
 from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
 from checkpointd.util.proc import is_alive
+from checkpointd.wire.stream.writer import write_image
 from tests.support.fakes.plain_bitmap import PlainBitmap
 from tests.support.processes import until
 from tests.support.rigs.embedded_guests import capture, client_of

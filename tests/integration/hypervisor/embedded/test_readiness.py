@@ -6,7 +6,7 @@ import errno
 import os
 import socket
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -14,13 +14,9 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.hypervisor.embedded import incoming
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify
 from tests.support.rigs.secondary import INFO
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.util.problem import Problem
 
 ELSEWHERE = HostIdentity("another boot", 1, 1)
 

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import random
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import pytest
 
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
-from tests.support.rigs.embedded_guests import capture, client_of
+from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.embedded.kv import UdpTransport
-    from tests.support.rigs.embedded_guests import Side
 
 
 def test_replay_matches_kv_guest_memory(primary: Side, transports: list[UdpTransport]) -> None:

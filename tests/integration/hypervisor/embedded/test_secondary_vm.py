@@ -10,29 +10,24 @@ import sys
 import termios
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.overlay import EXTENT_BYTES, DiskOverlay
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.devices.net.packet_mirror import RecordKind
+from checkpointd.hypervisor.base import PAGE_SIZE, ReplicaView
 from checkpointd.hypervisor.embedded import secondary_vm, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient
 from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.native import Bitmap
-from checkpointd.devices.net.packet_mirror import RecordKind
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import stop_process, until
 from tests.support.rigs.backends import wait_buffered
+from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 from tests.support.rigs.secondary_vm import BothVms
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from checkpointd.hypervisor.base import ReplicaView
-    from tests.support.rigs.embedded_guests import Side
 
 PAGES = 256  # of a guest; those from 161 on hold no state of `kv`
 DISK = 64 * PAGE_SIZE

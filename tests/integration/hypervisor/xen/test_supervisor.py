@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
+from checkpointd.devices.net import state as output_state
+from checkpointd.devices.net.state import OutputState
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.machine import CleanupDone
 from checkpointd.hypervisor.xen.recovery.supervisor import POLLS_PER_TICK, TICK, EngineMonitor
-from checkpointd.devices.net import state as output_state
-from checkpointd.devices.net.state import OutputState
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import ProcessWatch, identify
 from checkpointd.wire.messages import (

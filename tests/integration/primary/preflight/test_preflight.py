@@ -16,11 +16,10 @@ import pytest
 from checkpointd.cli import main as cli
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
-from deploy.demos.ports import free_port
 from checkpointd.ha import start_gate
-from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
@@ -34,6 +33,7 @@ from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDoma
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.one_shot_client import RequestConnection
+from deploy.demos.ports import free_port
 from tests.support.processes import until
 from tests.support.rigs.pair import Guest, Pair, Secondary
 from tests.support.timeouts import LONG

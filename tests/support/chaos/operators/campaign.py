@@ -6,20 +6,15 @@ import shutil
 import signal
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
-from tests.support.chaos.operators.deployment import CLONE, DISKS, Deployment
-from tests.support.chaos.operators.machines import DROP_ALL
+from tests.support.chaos.operators.deployment import CLONE, DISKS, Deployment, Guest, GuestProcess
+from tests.support.chaos.operators.machines import DROP_ALL, Machine, Program
 from tests.support.chaos.operators.operations import HARMLESS, Action, Operation, bursts
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.support.chaos.operators.deployment import Guest, GuestProcess
-    from tests.support.chaos.operators.machines import Machine, Program
 
 GUESTS = 3
 MOVE_EVERY = 5  # bursts; then a guest is shut down and cold-started on the other host

@@ -7,15 +7,12 @@ import select
 import socket
 import threading
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from itertools import cycle
-from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.embedded.kv import KvLoad, KvTimeoutError
 from tests.support.chaos.operators.checks import History, Reply, SplitBrainDetector
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 WORKERS = 2
 KEYS = 4  # per worker; each is read once more when the worker stops

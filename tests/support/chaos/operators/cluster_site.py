@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import json
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from pathlib import Path
 
 from deploy.demos.etcd import EtcdCluster, Member
-from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, run
+from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, Machine, run
 from tests.support.chaos.operators.site import SETTLE, START_TIMEOUT, Site, wait
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.support.chaos.operators.machines import Machine
 
 ETCD_ADDRESS = "10.77.0.100"
 

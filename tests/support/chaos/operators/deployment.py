@@ -7,24 +7,19 @@ import socket
 import threading
 import time
 import uuid
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 from tests.support.chaos.operators.checks import Copies
 from tests.support.chaos.operators.clients import ClientGroup
-from tests.support.chaos.operators.machines import Machine, create_bridge
+from tests.support.chaos.operators.machines import Machine, Program, create_bridge
 from tests.support.chaos.operators.power_switch import PowerSwitch
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.support.chaos.operators.machines import Program
 
 HOSTS = "ab"
 SECONDARY = "secondary"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 from checkpointd.cli import primary
@@ -14,9 +14,6 @@ from checkpointd.daemon.units import SECOND
 from checkpointd.ha import containment
 from checkpointd.util import failpoints
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    import argparse
 
 # In a host's /run: further environment variables for the next primary there. While it is `null`, that primary waits.
 NEXT_PRIMARY = "next-primary.json"

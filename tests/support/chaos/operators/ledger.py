@@ -6,12 +6,11 @@ each host's volume, and what the operator has done. No record or status of check
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from collections.abc import Set as AbstractSet
-
     Volumes = Mapping[str, AbstractSet[int]]  # the keys on each host's volume
 
 

@@ -15,24 +15,21 @@ import socket
 import subprocess
 import sys
 import uuid
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from checkpointd.daemon import control
 from checkpointd.daemon.registry import DaemonEntry
-from deploy.demos.rig import Daemon
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
+from deploy.demos.rig import Daemon
 from tests.support import ROOT
 from tests.support.lab import requirements
 from tests.support.processes import TIMEOUT, state_of, until
 from tests.support.rigs.fork_server import in_namespaces_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 PROGRAM = Path(sys.executable).with_name("checkpointd")
 # Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import re
 import signal
-from typing import TYPE_CHECKING
 
 from checkpointd.daemon.units import SECOND
 from checkpointd.util.errors import SplitBrainError
-from tests.support.chaos.operators.deployment import NAMESPACE
+from tests.support.chaos.operators.deployment import NAMESPACE, GuestProcess
+from tests.support.chaos.operators.machines import Machine, Program
 from tests.support.chaos.operators.site import PEER_TIMEOUT, PRIMARY, SETTLE, START_TIMEOUT, WITH_REPLICA, Site, wait
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from tests.support.chaos.operators.deployment import GuestProcess
-    from tests.support.chaos.operators.machines import Machine, Program
 
 OVERRIDE = re.compile(r"`checkpointd (failover|standalone) \S+ --force`")
 

@@ -6,15 +6,14 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.util.closing import Closing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
-
     from tests.support.chaos.operators.machines import Machine
 
 COMMAND = """#!{python} -IS

@@ -17,23 +17,18 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from checkpointd.util.errors import OwnershipError
-from tests.support.chaos.operators.deployment import Deployment, Guest
+from tests.support.chaos.operators.deployment import Deployment, Guest, GuestProcess
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
-from tests.support.chaos.operators.machines import is_gone, run
+from tests.support.chaos.operators.machines import Machine, Program, is_gone, run
 from tests.support.processes import command_line, until
 from tests.support.rigs.fork_server import running
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from tests.support.chaos.operators.deployment import GuestProcess
-    from tests.support.chaos.operators.machines import Machine, Program
 
 # Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
 # while the number of whole MiB stays the same, so the disk grows in small steps up to DISK_MAX.

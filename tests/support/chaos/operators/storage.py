@@ -14,6 +14,7 @@ import shutil
 import signal
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import product
@@ -24,7 +25,7 @@ from checkpointd.util import failpoints
 from tests.support.chaos.operators import instrumentation
 from tests.support.chaos.operators.cluster_site import ClusterSite
 from tests.support.chaos.operators.deployment import CLONE, NAMESPACE
-from tests.support.chaos.operators.machines import is_gone
+from tests.support.chaos.operators.machines import Machine, is_gone
 from tests.support.chaos.operators.pair_site import PairSite
 from tests.support.chaos.operators.site import (
     DISK_MAX,
@@ -45,10 +46,6 @@ from tests.support.processes import state_of
 from tests.support.rigs.fork_server import forking
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.support.chaos.operators.machines import Machine
-
     Operations = dict[str, tuple[int, Callable[[Machine], bool]]]  # by name: the weight, and the method
 
 CONFIGURATIONS = ("pair-remus", "pair-colo", "cluster-remus", "cluster-colo")

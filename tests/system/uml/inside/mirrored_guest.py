@@ -8,9 +8,9 @@ import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -21,16 +21,12 @@ from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import NativeError
+from checkpointd.util.problem import Problem
 from tests.support.fakes.disks import FakeComparison
 from tests.support.fakes.file_domain import DEAD_TIMEOUT
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.util.problem import Problem
 
 KEY = DigestKey(bytes(32))
 REGIONS = 24

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from checkpointd.devices.block import allocation, geometry, volume
 from checkpointd.util.errors import VolumeError
 from tests.support.lvm import LVM_CONF, sh
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 NEW = Path("/dev/my-vg/checkpointd-6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11-xvda")
 LV = Path("/dev/mapper/my--vg-web")

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import socket
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import pytest
 
 from checkpointd.devices.net.checks import policer_bursts
 from checkpointd.devices.net.garp import announce, request
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.network import GUEST_MAC, Host
-
-if TYPE_CHECKING:
-    from tests.support.rigs.network import Network
+from tests.support.rigs.network import GUEST_MAC, Host, Network
 
 VIF = "vif1.0"
 MARKER = "00:16:3e:00:00:99"

@@ -6,9 +6,9 @@ import mmap
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -17,6 +17,7 @@ from checkpointd.devices.block.mirror import MirroredDisks
 from checkpointd.devices.block.tracking import dm_era, era_map
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.devices.block.volume import loop_of
 from checkpointd.hypervisor.xen.disks import hotplug
@@ -24,11 +25,6 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from checkpointd.devices.block.tracking.tracker import Tracker
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = dm.device_name(UUID, "xvda")

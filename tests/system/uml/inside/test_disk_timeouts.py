@@ -9,8 +9,8 @@ import os
 import select
 import signal
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -18,9 +18,6 @@ from checkpointd.devices.block import dm
 from checkpointd.devices.block.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
 from tests.support.processes import until, wait_stopped
 from tests.system.uml.inside.mirrored_guest import DEVICE, SIZE, Guest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -16,9 +16,6 @@ from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import until
 from tests.system.uml.inside.mirrored_guest import DEVICE, INFO, REGIONS, SIZE, UUID, Guest
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture

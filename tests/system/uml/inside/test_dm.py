@@ -5,17 +5,14 @@ from __future__ import annotations
 import errno
 import os
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from checkpointd.devices.block import dm, dm_mirror_log
 from checkpointd.native.write_log import REGION_BYTES
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 SIZE = 8 << 20
 

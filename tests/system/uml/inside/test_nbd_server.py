@@ -6,8 +6,8 @@ import mmap
 import os
 import signal
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -16,9 +16,6 @@ from checkpointd.devices.block.nbd_server import WriteLogClient
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.disk_load import Load, Replica
 from tests.support.rigs.xen_primary import PrimaryHost
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 DISKS = {"xvda": 8 << 20, "xvdb": 3 << 20}  # bytes
 PAUSE = 0.05  # s between two writes of a thread; on a busy machine this test reads the write log only occasionally

@@ -5,26 +5,21 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import subprocess
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-from checkpointd.native.library import lib
 from checkpointd.devices.net import state, tc
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.devices.net.checks import check_interfaces
 from checkpointd.devices.net.garp import announce, request
+from checkpointd.native.library import lib
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, frame, next_text
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Iterator
-
-    from tests.support.rigs.network import Network
+from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, Network, frame, next_text
 
 VIF = "vif1.0"
 SCHEMA = "/usr/share/openvswitch/vswitch.ovsschema"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import mmap
 import os
 import socket
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -25,9 +25,6 @@ from checkpointd.util.errors import OwnershipError, VolumeError
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import TIMEOUT, until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 UUID = "6d1b8a4e-0000-4000-8000-000000000002"
 DEVICE = dm.device_name(UUID, "xvda")

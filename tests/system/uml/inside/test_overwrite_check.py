@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
-from checkpointd.devices.block import volume
 from checkpointd.cli.main import main
+from checkpointd.devices.block import volume
 from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
@@ -19,9 +20,6 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import SplitBrainError, VolumeError
 from tests.support.lvm import LVM_CONF, sh
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"

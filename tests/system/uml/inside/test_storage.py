@@ -6,16 +6,16 @@ import json
 import mmap
 import os
 import threading
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
+from checkpointd.cli.main import main
 from checkpointd.devices.block import dm, geometry, io_stall
 from checkpointd.devices.block.mirror import MirroredDisks
 from checkpointd.devices.block.volume import loop_of
-from checkpointd.cli.main import main
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.hypervisor.xen.disks import config as disk_config
@@ -32,9 +32,6 @@ from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
 from tests.support.volume_changes import CHANGES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = dm.device_name(UUID, "xvda")

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.hypervisor.base import UnsafeOptions
-from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.native import Bitmap
 
 ALL = UnsafeOptions(disk=True, output=True, untested=False)

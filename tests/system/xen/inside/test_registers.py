@@ -13,8 +13,8 @@ import pytest
 
 from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.xen.core import versions
-from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, open_libs
+from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 
 NAME = "registers"
 LIMIT = 300.0  # s for any operation; emulation next to other hosts is slow

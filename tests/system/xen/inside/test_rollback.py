@@ -18,11 +18,11 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.colo.backends import Backends
 from checkpointd.hypervisor.xen.colo.memory import DomainMemory
 from checkpointd.hypervisor.xen.colo.rollback import DomainRollback, release_domain
 from checkpointd.hypervisor.xen.colo.store_ring import StoreConnection
+from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.lib import lib, open_libs
 from checkpointd.native import Bitmap
 from tests.support.lab.guests import MEMORY

@@ -17,16 +17,16 @@ from typing import Any, NamedTuple
 import pytest
 
 from checkpointd.hypervisor.base import DomainInfo, UnsafeOptions
-from checkpointd.hypervisor.xen.core import versions
-from checkpointd.hypervisor.xen.colo.context import entries
-from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.core.lib import Xenstore, each_domain, lib, open_libs
 from checkpointd.hypervisor.xen import self_test
+from checkpointd.hypervisor.xen.colo.context import entries
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.core.lib import Xenstore, each_domain, lib, open_libs
+from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import installation
+from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
 from checkpointd.wire.stream.records import RecordType, split_records
 from checkpointd.wire.stream.writer import record
-from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
 from tests.support.lab.guests import Guest
 from tests.support.rigs.backends import Table
 from tests.system.xen.inside.test_check import POLL_INTERVAL, check, running

@@ -26,12 +26,12 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
+from checkpointd.util.proc import boot_id
 from checkpointd.wire.stream.file_io import read_chunks
 from checkpointd.wire.stream.libxl import XlHeader
 from checkpointd.wire.stream.reader import Record, StreamReader
 from checkpointd.wire.stream.records import DomainHeader, ImageHeader, Layer, RecordType
 from checkpointd.wire.stream.writer import encode
-from checkpointd.util.proc import boot_id
 from tests.support import recorder
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import Guest, ticks

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.devices.block import allocation
 from checkpointd.cluster.local import volumes
+from checkpointd.devices.block import allocation
 from checkpointd.ha.ownership import Lineage, Side, VolumeContent
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor

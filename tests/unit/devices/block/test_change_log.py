@@ -5,29 +5,32 @@ from __future__ import annotations
 import os
 import shutil
 import zlib
+from collections.abc import Callable
 from contextlib import nullcontext
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.devices.block import loop
 from checkpointd.devices.block.journal_superblock import EpochId
-from checkpointd.devices.block.tracking import write_evidence
-from checkpointd.devices.block.tracking import dm_era, era_map
-from checkpointd.devices.block.tracking.baseline import REGION_BYTES, REGIONS_MAX, Baseline, SyncPoints, decompress, difference
+from checkpointd.devices.block.tracking import dm_era, era_map, write_evidence
+from checkpointd.devices.block.tracking.baseline import (
+    REGION_BYTES,
+    REGIONS_MAX,
+    Baseline,
+    SyncPoints,
+    decompress,
+    difference,
+)
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
-from checkpointd.devices.block.tracking.write_evidence import NO_EVIDENCE, Integrity
 from checkpointd.devices.block.tracking.tracker import Tracker
+from checkpointd.devices.block.tracking.write_evidence import NO_EVIDENCE, Integrity
 from checkpointd.native import write_log
 from checkpointd.primary.disk.tracking import HORIZON, ChangeTracking
 from checkpointd.secondary.disk.baselines import SessionRange, sync_point, with_session
 from tests.support.fakes.disks import HEAD
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 REGIONS = 12
 SIZE = REGIONS * REGION_BYTES

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -17,10 +18,6 @@ from tests.support.fakes.file_domain import KERNEL, UUID
 from tests.support.fakes.nbd import FakeKernel
 from tests.support.processes import stop_process, until
 from tests.support.rigs.xen_primary import PrimaryHost
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 SIZE = 8 << 20
 INFO = DomainInfo(UUID, 1, "web", 1, 1, "xen", HostIdentity("boot", 1, 1), disks={"xvda": SIZE})

@@ -6,8 +6,10 @@ import errno
 import fcntl
 import os
 import signal
+import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -31,9 +33,6 @@ from tests.support.rigs.disk_load import BLOCK, MOST, Load, Replica
 from tests.support.rigs.xen_primary import PrimaryHost
 
 if TYPE_CHECKING:
-    import socket
-    from collections.abc import Iterator
-
     from checkpointd._native import CData
 
 DISKS = {"xvda": 8 << 20, "xvdb": 3 << 20}  # bytes

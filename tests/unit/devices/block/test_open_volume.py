@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -21,10 +22,6 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import VolumeError
 from tests.support.rigs.owned_host import SIZE, WEB
 from tests.support.volume_changes import CHANGES, linked_to_copy, replaced
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 
 @pytest.mark.parametrize("change", CHANGES)

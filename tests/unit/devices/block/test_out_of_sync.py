@@ -8,8 +8,8 @@ import pytest
 
 from checkpointd.devices.block.out_of_sync import PARTIAL_MAX, OutOfSync, RegionRange
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline
-from checkpointd.secondary.receive.disk_records import resync_fault
 from checkpointd.secondary.disk.regions import ResyncTracker
+from checkpointd.secondary.receive.disk_records import resync_fault
 from checkpointd.wire.frames import RESYNC_ENTRY
 from tests.support.fakes.disk_writes import IN_SYNC
 

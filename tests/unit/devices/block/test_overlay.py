@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import errno
 import socket
+from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given
@@ -15,9 +15,6 @@ from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.util.errors import StateError
 from tests.support.processes import until
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SECTOR = 512  # bytes, as are the following
 SIZE = 64 * SECTOR

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import struct
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.util.errors import StateError
 from tests.support.fakes.bare_guest import Guest, entry, write_log
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 BLOCK, SLOTS = lib.DISK_BLOCK, lib.DISK_SLOTS
 DATAGRAM, READ, DONE = lib.STEP_DATAGRAM, lib.STEP_DISK_READ, lib.STEP_DISK_DONE

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import struct
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -16,13 +16,10 @@ from checkpointd.hypervisor.embedded.host import bind
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.hypervisor.embedded.records import GuestContext, static_records
 from checkpointd.hypervisor.embedded.replay import replay
+from checkpointd.util.errors import DomainBusyError, HypervisorError, StateError
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import write_image
-from checkpointd.util.errors import DomainBusyError, HypervisorError, StateError
 from tests.support.fakes.bare_guest import UUID, Guest, entry, write_log
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 DATAGRAM, OUT, IN = lib.STEP_DATAGRAM, lib.STEP_BALLOON_OUT, lib.STEP_BALLOON_IN
 

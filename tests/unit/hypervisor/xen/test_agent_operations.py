@@ -16,18 +16,18 @@ from checkpointd.cluster.local.resource_manager import LocalHost
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+from checkpointd.devices.net import state as output_state
 from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
-from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements
-from checkpointd.devices.net import state as output_state
 from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError

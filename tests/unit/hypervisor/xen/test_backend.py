@@ -9,11 +9,11 @@ from typing import Any
 import _cffi_backend
 import pytest
 
+from checkpointd.devices.net.base import NullOutput
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.lib import end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.toolstack import xl
-from checkpointd.devices.net.base import NullOutput
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 from tests.support.fakes.scripts import script
 

@@ -8,9 +8,9 @@ import pytest
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
-from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.toolstack import lifecycle
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.dom0 import NR_PFNS, RAM, SUSPEND, UUID, Dom0

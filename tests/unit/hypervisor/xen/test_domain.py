@@ -17,16 +17,14 @@ import pytest
 
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason
 from checkpointd.hypervisor.xen import domain as domains
-from checkpointd.hypervisor.xen.toolstack import eligibility
-from checkpointd.hypervisor.xen.core import versions
-from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
+from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core import migration_detect, versions
 from checkpointd.hypervisor.xen.domain import Throttle
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
-from checkpointd.hypervisor.xen.core import migration_detect
-from checkpointd.hypervisor.xen.toolstack import xl
+from checkpointd.hypervisor.xen.toolstack import eligibility, xl
 from checkpointd.native import Mappings
 from checkpointd.secondary.admission import Admission
 from checkpointd.util.domain_info import CpuPolicy

@@ -8,24 +8,22 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from checkpointd.primary.colo_driver import REQUEST_INTERVAL_NS
+from checkpointd.primary.colo.pending_output import Releases, WaitingFrames
 from checkpointd.primary.colo.policy import GRACE_INTERVALS, ColoPolicy
 from checkpointd.primary.colo.problems import NOT_PROTECTED
-from checkpointd.primary.colo.pending_output import Releases, WaitingFrames
+from checkpointd.primary.colo_driver import REQUEST_INTERVAL_NS
 from checkpointd.primary.machine.scheduler import Colo, Scheduler, Trigger
 from checkpointd.wire.frames import Vouch
 from checkpointd.wire.messages import ColoReport
 from checkpointd.wire.messages import SecondaryVmState as State
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 MS, S, NEVER = 1_000_000, 1_000_000_000, 1 << 63
 INTERVAL, PAUSE, ACK, ROUND_TRIP, CREATION = 100 * MS, MS, 3 * MS, MS // 2, 1_050 * MS

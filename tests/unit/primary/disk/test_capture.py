@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from unittest.mock import Mock
 
 import pytest
@@ -22,9 +23,6 @@ from checkpointd.wire.frames import UNCHANGED_ENTRY, Kind
 from checkpointd.wire.messages import SyncedDisks
 from checkpointd.wire.resync_state import SPANS_MAX, ResumePoint, Span
 from tests.support.fakes.disks import FakeComparison, FakeDisks, records
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 KEY = DigestKey(bytes(32))
 BLOCK = 4096

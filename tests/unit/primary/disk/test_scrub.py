@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.devices.block.io_stall import Stall
 from checkpointd.daemon.status import ScrubStatus
+from checkpointd.devices.block.io_stall import Stall
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.scrub import INTERVAL, RECHECK_DELAY, DurableEpoch, Region, Scrub
 from tests.support.fakes.disks import FakeComparison, FakeDisks
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 KEY = DigestKey(bytes(32))
 BLOCK = 4096

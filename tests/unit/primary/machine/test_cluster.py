@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -18,9 +18,6 @@ from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.util.domain_info import DomainInfo, HostIdentity, identity_of
 from checkpointd.util.errors import OwnershipError, UsageError
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_next
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 POLICY = replace(BASE, managed=True)
 INFO = DomainInfo("6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11", 4, "web", 6, 6, "embedded", HostIdentity("boot", 1, 1))

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from checkpointd.devices.block.nbd_server import RING_BYTES
 from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.devices.block.nbd_server import RING_BYTES
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.ownership import Lineage, VolumeContent, VolumeRecord
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, HostIdentity
@@ -17,8 +17,8 @@ from checkpointd.hypervisor.capacity import Capacity, mapping_limit
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.core.devices import Device
-from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo
 from checkpointd.hypervisor.xen.restore import feed
+from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo
 from checkpointd.primary.preflight.client import clock_ahead
 from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
 from checkpointd.primary.preflight.local_checks import exit_code, run_checks

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
 from checkpointd.secondary.disk.store import REFRESH, scan_journal
 from tests.support.chaos.power_cuts import MemoryLog
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 SIZE = 64 << 10

@@ -6,8 +6,9 @@ import errno
 import os
 import resource
 from contextlib import closing
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -19,9 +20,6 @@ from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.native.extents import Runs
 from checkpointd.secondary.disk import DirectFile, files
 from checkpointd.secondary.disk.files import STEP
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SECTOR = 512  # bytes
 SIZE = 2 * STEP  # bytes of the volume

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -18,9 +18,6 @@ from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DISKS_MAX, DomainInfo, HostIdentity
 from tests.support.rigs.owned_host import WEB, OwnedHost
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SIZE = 1 << 20
 

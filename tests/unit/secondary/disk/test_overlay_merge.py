@@ -3,33 +3,29 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.devices.block.tracking.baseline import REGION_BYTES, difference
+from checkpointd.devices.block.overlay import DiskOverlay
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, difference
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError, files
-from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import atomic, failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from checkpointd.util.failpoints import InjectedFault
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.devices.block.tracking.baseline import Baseline
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes

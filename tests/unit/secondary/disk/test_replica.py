@@ -5,8 +5,10 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -15,18 +17,14 @@ from checkpointd.devices.block.journal_superblock import AREAS, EpochId, journal
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError
-from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
 from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -19,10 +20,6 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disks import FakeComparison, FakeDisks
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 KEY = DigestKey(bytes(32))

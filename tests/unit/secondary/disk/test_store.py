@@ -5,15 +5,18 @@ from __future__ import annotations
 import errno
 import os
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.devices.block import journal_superblock
 from checkpointd.devices.block.journal_superblock import BLOCK, DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import RUN, Extent, WriteSet
 from checkpointd.secondary.disk import (
     DirectFile,
@@ -26,11 +29,13 @@ from checkpointd.secondary.disk import (
     journal,
     make_journal,
 )
+from checkpointd.secondary.disk.files import File
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.util.domain_info import DISKS_MAX
 from checkpointd.util.errors import StateError
+from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.resync_state import PACKED_MAX
 from tests.support.chaos.power_cuts import (
     DISKS,
@@ -43,14 +48,6 @@ from tests.support.chaos.power_cuts import (
     in_memory,
     on_disk,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from checkpointd.devices.block.overlay import DiskOverlay
-    from checkpointd.secondary.disk.files import File
-    from checkpointd.wire.frames import BytesLike
 
 SCENARIOS = 30  # of ten boots each; the campaign runs 20,000 power cuts
 PLANTED = 200  # the most scenarios until a planted bug is found; the rarest shows in one of thirty

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.cli.status import replica_disk_notes
 from checkpointd.daemon.status import ReplicaDiskStatus, ReplicaStatus
+from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk import DirectFile, JournalFullError, files, replica, undo
 from checkpointd.secondary.disk.recovery import Recovered, recover
@@ -23,10 +24,6 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes

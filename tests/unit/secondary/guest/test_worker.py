@@ -17,15 +17,15 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.native import DigestKey
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica import NoSpaceError
-from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.wire.stream.records import RecordType
-from checkpointd.wire.stream.writer import record
 from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.messages import Hello
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from tests.support.fakes.disk_writes import no_disks, no_record
 
 UUID = "11111111-2222-4333-8444-555555555555"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
@@ -30,9 +30,6 @@ from tests.support.rigs.secondary_machine import (
     state,
     timeout,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 OWNER = host_id("key")
 PAIRED = ClusterRecord(1, OWNER, "b", Cause.STANDBY)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
@@ -19,9 +19,6 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.util.clock import Clock
 from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, feed, hello, in_standby
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 STANDBY = Ownership(UUID, 1, Side.PEER, Side.LOCAL, generations=("old",))
 VOUCH = ev.OutputMatched(1, 1, 2, 1)

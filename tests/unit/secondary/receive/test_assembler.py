@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 import struct
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import given, settings
@@ -25,17 +25,14 @@ from checkpointd.secondary.receive.content import (
     ZERO,
     Part,
 )
-from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
-from checkpointd.wire.stream.records import RecordType
-from checkpointd.wire.stream.writer import record
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.wire.compression import DELTA, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, U32_MAX, FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Ack, Missing
+from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from tests.support.fakes.disk_writes import written, zeroed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 INFO = DomainInfo(
     "12345678-1234-4234-8234-123456789abc",

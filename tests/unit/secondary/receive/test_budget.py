@@ -16,17 +16,17 @@ from hypothesis import strategies as st
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.native import DigestKey
+from checkpointd.secondary.guest.receiver import EpochReceiver
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import Part
-from checkpointd.secondary.guest.receiver import EpochReceiver
-from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.wire.stream.records import RecordType
-from checkpointd.wire.stream.writer import record
 from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Hello
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from tests.support.fakes.disk_writes import no_disks, no_record
 
 NR_PFNS = 600

@@ -14,15 +14,15 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, NoCompleteCheckpointError
 from checkpointd.native import Bitmap, DigestKey
+from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, ZERO
 from checkpointd.secondary.replica import ImageFiles, Replica, ReplicaState
 from checkpointd.secondary.replica.manifest import ImageManifest
-from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.writer import record
-from checkpointd.util.proc import HostIdentity, boot_id
 from tests.support.fakes.disk_writes import no_disks, no_record
 from tests.support.fakes.parts import part
 

@@ -23,14 +23,14 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.secondary.replica import NoSpaceError, Replica, ReplicaState
 from checkpointd.secondary.replica.export import ImageExporter
+from checkpointd.util import failpoints
+from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.stream.image import read_image
 from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import headers, record
-from checkpointd.util import failpoints
-from checkpointd.util.errors import StateError
-from checkpointd.util.problem import Problem
 from tests.support.fakes.parts import part
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"

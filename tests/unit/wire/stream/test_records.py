@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream import bodies, image, reader, writer
 from checkpointd.wire.stream.libxl import Emulator, LibxlHeader, XlHeader, pack_xenstore
 from checkpointd.wire.stream.records import (
@@ -23,7 +24,6 @@ from checkpointd.wire.stream.records import (
     RecordType,
     split_records,
 )
-from checkpointd.util.errors import StreamError
 
 # Reproducible examples, and no deadline, because the machine may be busy.
 repeatable = settings(derandomize=True, deadline=None)

@@ -6,6 +6,7 @@ import struct
 
 import pytest
 
+from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream import bodies
 from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.wire.stream.reader import Record, StreamReader
@@ -13,7 +14,6 @@ from checkpointd.wire.stream.records import PAGE_SIZE, BytesLike, Layer, RecordT
 from checkpointd.wire.stream.remus import RemusStream, seal
 from checkpointd.wire.stream.verify import Shape, verify
 from checkpointd.wire.stream.writer import record
-from checkpointd.util.errors import StreamError
 from tests.fuzz import fuzz_stream as fuzz
 
 CONFIG = '{"c_info": {"name": "sample"}}'

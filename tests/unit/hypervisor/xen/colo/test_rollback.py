@@ -28,10 +28,10 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED
 from checkpointd.secondary.replica import Replica
+from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.wire.stream.bodies import HvmParams, TscInfo, page_data_head
 from checkpointd.wire.stream.records import HEADERS_SIZE, TYPE_SHIFT, PageType, RecordType
 from checkpointd.wire.stream.writer import record_header
-from checkpointd.util.errors import HypervisorError, StateError
 from tests.support.fakes.dom0 import RAM, Dom0
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.parts import part

@@ -15,8 +15,8 @@ from typing import IO
 import pytest
 
 from checkpointd.devices.block import dm, open_volume, volume
-from checkpointd.devices.block.nbd_server import NbdServer
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, journal_of
+from checkpointd.devices.block.nbd_server import NbdServer
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.volume import identity, user_of
 from checkpointd.ha import start_gate

@@ -10,11 +10,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.hypervisor.xen.recovery import engine_state, unplug
-from checkpointd.hypervisor.xen.recovery.unplug import UnplugResult
 from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net import tc
 from checkpointd.devices.net.state import OutputState, PluggedInterface
+from checkpointd.hypervisor.xen.recovery import engine_state, unplug
+from checkpointd.hypervisor.xen.recovery.unplug import UnplugResult
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, boot_id, identify
 from tests.support.fakes.file_domain import DOMID, UUID, FileDomain

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.devices.net import garp as announce
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restorer import XlRestorer
-from checkpointd.devices.net import garp as announce
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from tests.support.fakes.xl import FakeDomains

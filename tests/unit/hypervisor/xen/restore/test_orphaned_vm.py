@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
@@ -16,15 +15,12 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import EndReason, NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
+from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import boot_id
-from tests.support.fakes.xl_guest import UUID, failover_log_in, warm_up
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.xen.restorer import XlRestorer
-    from tests.support.fakes.xl import FakeDomains
-    from tests.support.fakes.xl_guest import Guest
+from tests.support.fakes.xl import FakeDomains
+from tests.support.fakes.xl_guest import UUID, Guest, failover_log_in, warm_up
 
 DOMID = 77
 NAME = "guest--secondary-vm"

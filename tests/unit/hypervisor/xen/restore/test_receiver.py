@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from checkpointd.hypervisor.xen.restore.receiver import BANNER, LINES_KEPT, InterruptedFeedError, XlReceiver
+from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.remus import RemusStream, seal
 from checkpointd.wire.stream.writer import record
-from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import CONFIG, PATIENCE, PATIENT, SHORT_DOMAIN, STATIC, UUID, devices, tail

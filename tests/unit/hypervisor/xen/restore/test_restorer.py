@@ -15,10 +15,10 @@ import pytest
 
 from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
 from checkpointd.hypervisor.xen.restorer import RESTART, XlRestorer
-from checkpointd.wire.stream.records import RecordType
-from checkpointd.wire.stream.writer import record
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import identify
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import (
     INFO,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import struct
+from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -15,9 +15,6 @@ from checkpointd.hypervisor.xen.scratch import domain
 from checkpointd.hypervisor.xen.scratch.domain import ScratchDomain
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.scripts import script
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NO_PID = 1 << 23  # above PID_MAX_LIMIT
 

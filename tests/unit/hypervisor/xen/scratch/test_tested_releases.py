@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from checkpointd.hypervisor.base import UnsafeOptions
+from checkpointd.hypervisor.xen import hypervisor, self_test
 from checkpointd.hypervisor.xen.core import versions
-from checkpointd.hypervisor.xen import hypervisor
-from checkpointd.hypervisor.xen.scratch import tested_releases
-from checkpointd.hypervisor.xen import self_test
-from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.hypervisor.xen.core.versions import XenVersion
+from checkpointd.hypervisor.xen.scratch import tested_releases
+from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util.errors import HypervisorError
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 LATER = XenVersion(4, 99)
 

@@ -13,9 +13,9 @@ import pytest
 
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.xen.core.lib import ffi, lib
+from checkpointd.hypervisor.xen.core.versions import XenVersion
 from checkpointd.hypervisor.xen.toolstack import lifecycle, recreate
 from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, decide, handle_shutdown
-from checkpointd.hypervisor.xen.core.versions import XenVersion
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity
 from tests.support.fakes.scripts import script

@@ -5,16 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from checkpointd.hypervisor.xen.toolstack import requirements
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 HVM = "b_info/type.hvm"
 QEMU = "a working QEMU (Debian: qemu-system-xen)"
