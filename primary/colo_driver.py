@@ -176,7 +176,7 @@ class ColoDriver:
         machine = self._machine
         if machine.switching:
             return problems.SWITCHOVER
-        # A checkpoint that cannot close an output epoch would not cover all that the secondary VM vouches for.
+        # A checkpoint that cannot close an output epoch would not cover all that the secondary VM matches.
         if self._output.table is None or self._output.depth < machine.policy.arenas:
             return problems.NO_OUTPUT
         if machine.state is not PrimaryState.PROTECTED:

@@ -95,7 +95,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             if status.failed_over or status.switched_over:  # skip the toolstack's actions: nothing may be started here
                 return status.exit_code
             if first.cluster and (status.detached or action is NextAction.NEW_TERM):
-                if stored and not status.detached:  # an operator has overridden the swap
+                if stored and not status.detached:  # an operator has overridden the compare-and-swap
                     hypervisor.unblock_output(info)
                 return status.exit_code
             if status.guest is EndReason.REBOOT:

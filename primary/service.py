@@ -362,7 +362,7 @@ class PrimaryService:
             interval_ns=machine.scheduler.interval.ns,
             early_epochs={str(trigger): count for trigger, count in machine.scheduler.early.items()},
             output_buffering=machine.output.buffering,
-            confirmable=machine.awaits_peer or machine.state is PrimaryState.HANDED_OVER,
+            can_force=machine.awaits_peer or machine.state is PrimaryState.HANDED_OVER,
             switching=machine.switching,
             protocol=self._control.version,
             switchover_problem=machine.switchover_problem,

@@ -37,8 +37,8 @@ from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
 from checkpointd.hypervisor.capacity import secondary_vm_memory
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
+from checkpointd.secondary.disk.quiesce import VolumeQuiescer
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
 from checkpointd.secondary.guest.context import DriverContext, GuardedLink, ReplicaFacts
 from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
 from checkpointd.secondary.guest.fencer import create_fence, fence_scope
@@ -81,12 +81,12 @@ TICK_NS = 50_000_000
 MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 # ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
 STUCK_NS = 20_000_000_000
-RELEASE_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
+EVICT_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
 DROP_TIMEOUT = 1.0  # s that a command waits for a dropped replica's volumes to be closed; it succeeds regardless
 COMMAND_TIMEOUT = 3.0  # s for the control thread to run a command; with DROP_TIMEOUT, also less than those 5 s
 CLOSE_THREADS = 8  # drivers that are closed concurrently at exit
 # What the agent and `failover --force` need of a status that cannot be read in full.
-ESSENTIAL_FIELDS = ("uuid", "domain", "state", "since", "term", "committed_epoch", "confirmable", "handover", "suspect")
+ESSENTIAL_FIELDS = ("uuid", "domain", "state", "since", "term", "committed_epoch", "can_force", "handover", "suspect")
 
 
 class SecondaryService:
@@ -126,7 +126,7 @@ class SecondaryService:
         self._start_checks: list[tuple[str, BackgroundCall]] = []  # each with its guest's UUID
         self._stopping = False
         self._stop_requested_ns = 0
-        self._releasing = False  # release() waits for the server thread, which must not exit meanwhile
+        self._evicting = False  # evict() waits for the server thread, which must not exit meanwhile
         # By UUID: HELLOs that are retried at each tick, until the hypervisor reports whether the guest runs here.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
         tick_ns = min(TICK_NS, options.peer_timeout // MIN_TICKS_PER_TIMEOUT)
@@ -281,7 +281,7 @@ class SecondaryService:
 
             return run
 
-        methods = (self.failover, self.release, self.claim, self.promote, self.cancel_promotion, self.drop_replica)
+        methods = (self.failover, self.evict, self.claim, self.promote, self.cancel_promotion, self.drop_replica)
         handlers = {method.__name__: method for method in methods} | self.disk_commands()
         return {"status": self.status, **{name: reported(handler) for name, handler in handlers.items()}}
 
@@ -294,29 +294,29 @@ class SecondaryService:
             raise FenceError(f"This secondary has no replica of {guest}. Run `checkpointd status`.")
         driver.force_failover(now_ns)
 
-    def release(self, guest: str, reason: str, replica: bool) -> None:
+    def evict(self, guest: str, reason: str, replica: bool) -> None:
         """Close the volumes of `guest`, a UUID, and drop its memory, for `failover --force` and `discard`. A complete
         replica is dropped only with `replica`. Raises OwnershipError.
         """
         if guest not in self._drivers and guest not in self._backoffs:
             return
-        released: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        evicted: queue.SimpleQueue[bool] = queue.SimpleQueue()
 
         def call() -> None:
             with self._isolating(guest):
                 if driver := self._drivers.get(guest):
-                    driver.release(reason, replica=replica, then=released.put)
+                    driver.evict(reason, replica=replica, then=evicted.put)
                 else:
-                    released.put(guest not in self._quarantined or self._quarantined[guest].release(replica=replica))
+                    evicted.put(guest not in self._quarantined or self._quarantined[guest].evict(replica=replica))
 
-        self._releasing = True
+        self._evicting = True
         try:
             self._server.post(call)
             with suppress(queue.Empty):
-                if released.get(timeout=RELEASE_TIMEOUT):
+                if evicted.get(timeout=EVICT_TIMEOUT):
                     return
         finally:
-            self._releasing = False
+            self._evicting = False
         driver = self._drivers.get(guest)
         label, state = (driver.label, driver.state) if driver else (guest, SecondaryState.QUARANTINED)
         raise OwnershipError(
@@ -387,7 +387,7 @@ class SecondaryService:
                 with self._isolating(guest):
                     return execute()
             quarantine = self._quarantined[guest]
-            dropped = await_replica and quarantine.release(replica=False)  # the next driver reads the record
+            dropped = await_replica and quarantine.evict(replica=False)  # the next driver reads the record
             results.put(None if dropped else DaemonError(str(quarantine.reason)))
             return results.put(None)
 
@@ -421,17 +421,17 @@ class SecondaryService:
                 results.get(timeout=DROP_TIMEOUT)
 
     def disk_commands(self) -> dict[str, Callable[..., Any]]:
-        """Return the handlers behind `checkpointd disk freeze`. Each takes a UUID and VolumeFreezer's arguments."""
+        """Return the handlers behind `checkpointd disk quiesce`. Each takes a UUID and VolumeQuiescer's arguments."""
 
-        def freezer(guest: str) -> VolumeFreezer:
+        def quiescer(guest: str) -> VolumeQuiescer:
             if (driver := self._drivers.get(guest)) is None:
                 raise StateError(f"This secondary has no replica of {guest}. Run `checkpointd status`.")
-            return driver.freezer
+            return driver.quiescer
 
         return {
-            "freeze": lambda guest, timeout_ns: freezer(guest).freeze(timeout_ns),
-            "renew-freeze": lambda guest, token: freezer(guest).renew(token),
-            "thaw": lambda guest, token: freezer(guest).thaw(token),
+            "quiesce": lambda guest, timeout_ns: quiescer(guest).quiesce(timeout_ns),
+            "renew-quiesce": lambda guest, token: quiescer(guest).renew(token),
+            "unquiesce": lambda guest, token: quiescer(guest).unquiesce(token),
         }
 
     def _traces(self) -> dict[str, EventTrace]:
@@ -761,7 +761,7 @@ class SecondaryService:
         return all(self._each(may_exit)) and not any(each.may_have_replica for each in self._quarantined.values())
 
     def _tick(self) -> None:
-        if self._stopping and not self._releasing and self._may_exit():  # first, so that no driver starts a fence
+        if self._stopping and not self._evicting and self._may_exit():  # first, so that no driver starts a fence
             self._server.stop()
             return
         for uuid, (peer, hello) in list(self._unanswered.items()):

@@ -22,7 +22,7 @@ from checkpointd.util.errors import OwnershipError
 def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> ownership_overrides.OverrideReport:
     """Resume a guest from its memory replica without fencing, or else promote its replica disks."""
     secondary, replica = daemons.find(run_dir, ReplicaStatus, name) or (None, None)
-    if secondary and replica and replica.confirmable:
+    if secondary and replica and replica.can_force:
         return _resume_replica(secondary, replica)
     guest = ownership_overrides.find(
         state_dir, replica.uuid if replica else name, namespace, lambda guest: guest.is_standby
@@ -39,7 +39,7 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
         )
     if secondary:
         reason = "an operator is starting the guest from its disks"
-        send_command(secondary, "release", guest=guest.record.uuid, reason=reason, replica=False)
+        send_command(secondary, "evict", guest=guest.record.uuid, reason=reason, replica=False)
     return ownership_overrides.promote_disks(guest, run_dir)
 
 
@@ -83,7 +83,7 @@ def standalone(run_dir: Path, state_dir: Path, name: str, namespace: str | None)
 
 
 def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_overrides.OverrideReport:
-    if not status.confirmable:
+    if not status.can_force:
         raise OwnershipError(
             f"The primary of {status.name} is not waiting for a lost secondary (state {status.state}). Nothing was "
             "changed. To end the protection, stop the primary."
@@ -107,7 +107,7 @@ class DiscardPlan:
 
     guest: ownership_overrides.StoredGuest
     losses: list[str]
-    secondary: DaemonEntry | None  # the daemon that must release the guest first
+    secondary: DaemonEntry | None  # the daemon that must evict the guest first
 
     @property
     def may_be_only_copy(self) -> bool:
@@ -116,7 +116,7 @@ class DiscardPlan:
     def execute(self) -> None:
         if self.secondary:
             reason = "an operator has discarded it"
-            send_command(self.secondary, "release", guest=self.guest.record.uuid, reason=reason, replica=True)
+            send_command(self.secondary, "evict", guest=self.guest.record.uuid, reason=reason, replica=True)
         ownership_overrides.discard(self.guest)
 
 

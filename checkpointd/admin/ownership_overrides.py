@@ -316,7 +316,7 @@ def discard(guest: StoredGuest) -> None:
     def discarded(current: Ownership) -> Ownership:
         if current.generations != guest.record.generations:  # the operator has seen the losses of these
             _require_same(current, guest.record)
-        # An owner's record would count in `cluster recover`. Without one, the agent adopts the record in etcd.
+        # An owner's record would count in `cluster rebuild`. Without one, the agent adopts the record in etcd.
         stored = current.cluster
         return (current.unmanaged() if stored and (stored.is_owner or stored.has_claim) else current).discarded()
 

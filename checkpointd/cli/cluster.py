@@ -1,4 +1,4 @@
-"""checkpointd cluster: add and remove hosts, create etcd's certificates, and recover from a restored etcd."""
+"""checkpointd cluster: add and remove hosts, create etcd's certificates, and rebuild a restored etcd."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from os import environ, geteuid
 from pathlib import Path
 from typing import Final
 
-from checkpointd.admin.cluster import hosts, recovery
+from checkpointd.admin.cluster import hosts, rebuild
 from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
@@ -50,7 +50,7 @@ _REMOVE: Final = """\
 Take another host out of the cluster, normally one that is lost for good. Refused while it owns a guest, or is a standby
 and is up. If it returns, it starts no guest. Its etcd member and its client certificate are not affected."""
 
-_RECOVER: Final = """\
+_REBUILD: Final = """\
 Rebuild the content of etcd from the hosts' records, and unfreeze the cluster. Run it on one host, after etcd was
 restored or rebuilt, or after `failover --force` or `standalone --force` without etcd. Running guests are not disturbed.
 
@@ -92,8 +92,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_run_dir(leave)
     remove = commands.add_parser("remove", help="take another host out of the cluster", description=_REMOVE)
     remove.add_argument("host", metavar="HOST", help="the host's name, as in `checkpointd status`")
-    recover = commands.add_parser("recover", help="rebuild etcd's content from the hosts", description=_RECOVER)
-    for each in (join, leave, remove, recover):
+    rebuild = commands.add_parser("rebuild", help="rebuild etcd's content from the hosts", description=_REBUILD)
+    for each in (join, leave, remove, rebuild):
         arguments.add_state_dir(each)
 
 
@@ -111,8 +111,8 @@ def run(args: argparse.Namespace) -> int:
     membership = Membership.require(args.state_dir)
     with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
         cluster, timeout = client.store, rpc.TIMEOUT * client.factor
-        if args.cluster_command == "recover":
-            return _print_recovery(recovery.recover(cluster, client.rpc, timeout))
+        if args.cluster_command == "rebuild":
+            return _print_rebuild(rebuild.rebuild(cluster, client.rpc, timeout))
         if args.cluster_command == "remove":
             hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host], timeout)))
             print(f"{args.host} was removed from the cluster.")
@@ -163,7 +163,7 @@ def _join(args: argparse.Namespace) -> int:
     return 0
 
 
-def _print_recovery(plan: recovery.Plan | None) -> int:
+def _print_rebuild(plan: rebuild.Plan | None) -> int:
     if plan is None:
         print("etcd is consistent with the hosts that have replied. Nothing was changed.")
         return 0
@@ -182,7 +182,7 @@ def _print_recovery(plan: recovery.Plan | None) -> int:
                 )
             )
     frozen = sum(guest.frozen is not None for guest in plan.guests.values())
-    print(f"etcd was recovered. Hosts: {len(plan.hosts)}. Guests that stay frozen: {frozen}.")
+    print(f"etcd was rebuilt. Hosts: {len(plan.hosts)}. Guests that stay frozen: {frozen}.")
     return 1 if frozen else 0
 
 

@@ -30,12 +30,12 @@ def run(args: argparse.Namespace) -> int:
         print("This host owns the guest, and no split brain is known: THIS MAY BE ITS ONLY CURRENT COPY.", flush=True)
     arguments.confirm(args, name, "Nothing was discarded")
     plan.execute()
-    wake_agent(args.run_dir)  # `cluster recover` uses its report
+    wake_agent(args.run_dir)  # `cluster rebuild` uses its report
     if stored := plan.guest.record.cluster:
         then = "The agents may now overwrite its volumes."
         if stored.is_owner:
             then = (
-                f"If another host owns it too, run `checkpointd cluster recover`. Otherwise run `checkpointd failover "
+                f"If another host owns it too, run `checkpointd cluster rebuild`. Otherwise run `checkpointd failover "
                 f"{quoted} --force` on the host that has its disks."
             )
     else:

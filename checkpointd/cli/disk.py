@@ -22,7 +22,7 @@ Manage the volumes that hold the disks of guests on this host.
       or checked one. The other host's copy is kept, and the guest stays unprotected, until `checkpointd discard` there.
   checkpointd disk resize GUEST
       On the guest's host: grow the running guest's disks to the size of their volumes, and protect it again.
-  checkpointd disk freeze GUEST [--timeout 30] -- COMMAND...
+  checkpointd disk quiesce GUEST [--timeout 30] -- COMMAND...
       On the secondary's host: keep the volumes at one epoch while COMMAND takes a snapshot of them. The exit code is
       not 0 if COMMAND fails or the snapshot may be inconsistent."""
 GUEST = "name, domain ID or UUID of the guest"
@@ -49,22 +49,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_override(accept)
     arguments.add_yes(accept)
     action("resize", "grow a running guest's disks to the size of their volumes").add_argument("guest", help=GUEST)
-    freeze = action("freeze", "keep a replica's volumes at one epoch while a command takes a snapshot")
-    freeze.add_argument("guest", help=GUEST)
-    freeze.add_argument("program", nargs="+", metavar="COMMAND", help="the command and its arguments, after --")
-    freeze.add_argument("--timeout", type=float, default=30, help="seconds until the freeze ends (default: 30)")
+    quiesce = action("quiesce", "keep a replica's volumes at one epoch while a command takes a snapshot")
+    quiesce.add_argument("guest", help=GUEST)
+    quiesce.add_argument("program", nargs="+", metavar="COMMAND", help="the command and its arguments, after --")
+    quiesce.add_argument("--timeout", type=float, default=30, help="seconds until writes resume (default: 30)")
     for name, text in (("add", "attach a disk"), ("remove", "detach a disk"), ("vif", "admit a network interface")):
         added = action(name, f"for Xen's hotplug scripts: {text}")
         added.add_argument("backend", help="the device's node in xenstore, such as backend/vbd/4/51712")
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.action in ("resize", "freeze"):
+    if args.action in ("resize", "quiesce"):
         from checkpointd.cli import disk_online  # imported late, because libxl waits for `add`
 
         if args.action == "resize":
             return disk_online.resize(args.run_dir, args.guest)
-        return disk_online.freeze(args.run_dir, args.guest, args.program, round(args.timeout * 1e9))
+        return disk_online.quiesce(args.run_dir, args.guest, args.program, round(args.timeout * 1e9))
     if args.action == "list":
         _list(args.state_dir)
     elif args.action == "accept":

@@ -1,4 +1,4 @@
-"""`checkpointd disk resize` and `disk freeze`: the actions on the volumes of a protected guest."""
+"""`checkpointd disk resize` and `disk quiesce`: the actions on the volumes of a protected guest."""
 
 from __future__ import annotations
 
@@ -25,35 +25,38 @@ from checkpointd.util.errors import (
     VolumeSizeError,
 )
 
-RENEW: Final = 1.0  # s between two renewals of a freeze, whose lease is 5 s
+RENEW: Final = 1.0  # s between two renewals of a quiesce, whose lease is 5 s
 CAPACITY_TIMEOUT: Final = 6.0  # s; the secondary measures its volumes every 2 s, and reports with the next heartbeat
 RESIZE_TIMEOUT: Final = 300.0  # s; the primary needs a second, and minutes on an overloaded host
 POLL: Final = 0.2  # s
 
 
-def freeze(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) -> int:
+def quiesce(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) -> int:
     """Run `command` while the secondary on this host keeps the guest's volumes at one epoch, and return its exit code.
 
-    Raises StateError if the volumes cannot be frozen, or changed while the command ran; UsageError; DaemonError.
+    Raises StateError if the volumes cannot be quiesced, or changed while the command ran; UsageError; DaemonError.
     """
     found = daemons.find(run_dir, ReplicaStatus, guest)
     if found is None:
         raise StateError(f"No secondary on this host has a replica of {guest}. See `checkpointd status`.")
     entry, uuid = found[0], found[1].uuid
-    frozen = send_command(entry, "freeze", guest=uuid, timeout_ns=timeout_ns)
-    token = frozen["token"]
+    quiesced = send_command(entry, "quiesce", guest=uuid, timeout_ns=timeout_ns)
+    token = quiesced["token"]
     try:
-        code = _run(command, lambda: send_command(entry, "renew-freeze", guest=uuid, token=token))
+        code = _run(command, lambda: send_command(entry, "renew-quiesce", guest=uuid, token=token))
     except BaseException:
         with suppress(CheckpointdError):  # the lease expires
-            send_command(entry, "thaw", guest=uuid, token=token)
+            send_command(entry, "unquiesce", guest=uuid, token=token)
         raise
     try:
-        send_command(entry, "thaw", guest=uuid, token=token)
+        send_command(entry, "unquiesce", guest=uuid, token=token)
     except DaemonError as error:
         raise DaemonError(f"{error} The snapshot may be inconsistent. Delete it, and retry.") from error
     # Not on stdout, which may carry the backup itself.
-    print(f"{guest}: the volumes were frozen at epoch {frozen['epoch']}, from {utc(frozen['time'])}", file=sys.stderr)
+    print(
+        f"{guest}: the volumes were quiesced at epoch {quiesced['epoch']}, from {utc(quiesced['time'])}",
+        file=sys.stderr,
+    )
     return code
 
 
@@ -69,7 +72,7 @@ def _run(command: Sequence[str], renew: Callable[[], object]) -> int:
         try:
             code = process.wait(RENEW)
         except subprocess.TimeoutExpired:
-            with suppress(CheckpointdError):  # the thaw reports whether the snapshot is valid
+            with suppress(CheckpointdError):  # `unquiesce` reports whether the snapshot is valid
                 renew()
         else:
             return code if code >= 0 else 128 - code
@@ -81,7 +84,7 @@ def resize(run_dir: Path, guest: str) -> int:
     The guest's primary, if it has one, ends its session, grows the disks, and starts a new session. Raises
     VolumeSizeError, with nothing changed, if a volume of the secondary is too small; HypervisorError; DaemonError.
     """
-    from checkpointd.devices.block import resize as disks  # imported late, because `freeze` works without Xen
+    from checkpointd.devices.block import resize as disks  # imported late, because `quiesce` works without Xen
 
     primary = daemons.find(run_dir, PrimaryStatus, guest)
     uuid = primary[1].uuid if primary else _xen_uuid(run_dir, guest)

@@ -22,7 +22,8 @@ SAME_OUTAGE = 5.0  # s between two agents' records of one event: more than two p
 
 DESCRIPTION = f"""\
 Show state changes with their reasons, oldest first. Times are UTC. Each host keeps its last {history.KEPT} events. With
---mode colo, they include each change of the mode in effect, and each loss of a secondary VM that has vouched.
+--mode colo, they include each change of the mode in effect, and each loss of a secondary VM whose output was
+acknowledged.
 
 On a member of a cluster, merge the events of all reachable hosts: changes of ownership, failovers and switchovers with
 their duration, and outages of hosts and etcd. Otherwise show the guests that this host is or was the primary or

@@ -28,7 +28,7 @@ COMMANDS = {
     "undrain": "let a drained host be a standby again",
     "primary": "protect a guest: send its checkpoints to a secondary",
     "secondary": "keep replicas of guests, and fail over when their host is lost",
-    "cluster": "add or remove hosts of a cluster, set up its etcd, or recover it",
+    "cluster": "add or remove hosts of a cluster, set up its etcd, or rebuild it",
     "check": "check whether a guest can be protected and would fail over",
     "status": "show the cluster, or the daemons and guests on this host",
     "history": "show the state changes of the guests",

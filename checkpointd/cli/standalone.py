@@ -18,7 +18,7 @@ command queries the secondary on that host, and is refused if it runs the guest 
 it has verified, what it could not verify, and the age of the data.
 
 In a cluster, use it only if etcd is down or frozen, and the standby is lost. The guest then stays unprotected until
-`checkpointd cluster recover`."""
+`checkpointd cluster rebuild`."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -32,7 +32,7 @@ CLIENT_PORT: Final = 2379
 TIMEOUT: Final = 1.0  # s per member; a request takes tens of milliseconds, and a failover may be waiting for it
 _SLOW_FACTOR: Final = 3  # the last attempt gets this many timeouts, so that an overloaded etcd still makes progress
 _RETRY_DELAY: Final = 0.2  # s between two rounds over all members; an election takes 1 to 2 s
-_CONNECTIONS: Final = 32  # kept open per member, for concurrent swaps
+_CONNECTIONS: Final = 32  # kept open per member, for concurrent compare-and-swaps
 _OUT_OF_RANGE: Final = 11  # the gRPC status of a read at a compacted or future revision
 
 UNREACHABLE: Final = "etcd-unreachable"
@@ -83,7 +83,7 @@ def restored(cluster_id: str, expected: str) -> Problem:
         RESTORED,
         f"etcd has the cluster ID {cluster_id} instead of {expected}, so it was restored or rebuilt. Running guests "
         "continue, but none can fail over.",
-        "Run `checkpointd cluster recover` on one host.",
+        "Run `checkpointd cluster rebuild` on one host.",
     )
 
 

@@ -36,8 +36,8 @@ class ReplicaState(StrEnum):
     PEER_LOST = "peer-lost"  # an epoch is committed, and the owner has timed out
     CLAIMING = "claiming"  # acks have stopped; the last epoch and the claim are being written to stable storage
     CLAIMED = "claimed"  # the claim is stored
-    PROMOTING = "promoting"  # the swap has succeeded, and the guest is being started
-    FAILED = "failed"  # the swap has succeeded, and the guest could not be started
+    PROMOTING = "promoting"  # the compare-and-swap has succeeded, and the guest is being started
+    FAILED = "failed"  # the compare-and-swap has succeeded, and the guest could not be started
 
 
 @serializable

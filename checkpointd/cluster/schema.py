@@ -101,5 +101,5 @@ class Identity:
     """The etcd cluster to which the content belongs. In a restored etcd, it differs from the ID in the replies."""
 
     cluster_id: str
-    # The IDs that `cluster recover` has replaced. A host that has pinned one of them pins `cluster_id` instead.
+    # The IDs that `cluster rebuild` has replaced. A host that has pinned one of them pins `cluster_id` instead.
     predecessors: tuple[str, ...] = ()

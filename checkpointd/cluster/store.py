@@ -84,7 +84,7 @@ def _unreadable(key: str, why: str = "it is missing or invalid") -> Problem:
     return Problem(
         "etcd-value-unreadable",
         f"Cannot decode {codec.one_line(key, 200)} in etcd: {why}.",
-        "If a newer release wrote it, upgrade this host. Otherwise run `checkpointd cluster recover`.",
+        "If a newer release wrote it, upgrade this host. Otherwise run `checkpointd cluster rebuild`.",
     )
 
 
@@ -209,7 +209,7 @@ class ClusterStore(Closing):
         """Read the state linearizably, and update the copy on disk. While nothing changes, the same object is returned.
 
         If etcd was restored or rebuilt, its content is ignored: the result is cached() with `frozen` set. After
-        `cluster recover`, the new cluster ID is pinned.
+        `cluster rebuild`, the new cluster ID is pinned.
         """
         with self._reading:
             pinned = self.membership.cluster_id
@@ -229,7 +229,9 @@ class ClusterStore(Closing):
             self._snapshot = snapshot
             return self._state
 
-    def swap(self, uuid: str, old: ClusterRecord, new: ClusterRecord, *, unfreeze: bool = False) -> ClusterRecord:
+    def compare_and_swap(
+        self, uuid: str, old: ClusterRecord, new: ClusterRecord, *, unfreeze: bool = False
+    ) -> ClusterRecord:
         """Replace the guest's record if it equals `old`. Return the record that is now in etcd, which is never `old`.
 
         Raises EtcdError also if the cluster or the guest is frozen, or if `new` names a host that is not a member.
@@ -271,7 +273,7 @@ class ClusterStore(Closing):
         return found
 
     def freeze(self, reason: Problem) -> None:
-        """Forbid all swaps until `cluster recover`. An earlier reason is kept."""
+        """Forbid all changes of records until `cluster rebuild`. An earlier reason is kept."""
         self._write([etcd.equals(FROZEN, None)], [etcd.put(FROZEN, codec.dumps(reason))])
 
     def _write(
@@ -312,7 +314,7 @@ class ClusterStore(Closing):
         )
 
     def _pin(self, cluster_id: str) -> None:
-        log.info("etcd was recovered. Its cluster ID is now %s.", cluster_id)
+        log.info("etcd was rebuilt. Its cluster ID is now %s.", cluster_id)
         self.membership = replace(self.membership, cluster_id=cluster_id)
         try:
             self.membership.save()
@@ -344,7 +346,7 @@ def restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
     return Problem(
         etcd.RESTORED,
         "The content of etcd was deleted, or restored from a backup. Running guests continue, but none can fail over.",
-        "Run `checkpointd cluster recover` on one host.",
+        "Run `checkpointd cluster rebuild` on one host.",
     )
 
 

@@ -151,9 +151,9 @@ def summarize(
         )
         for id_, host in sorted(state.hosts.items(), key=lambda item: item[1].name)
     ]
-    can_swap = etcd.quorum and state.frozen is None
-    protected = can_swap and _all_protected(guests)
-    if not can_swap or any(guest.state is GuestState.BLOCKED for guest in guests):
+    can_change_records = etcd.quorum and state.frozen is None
+    protected = can_change_records and _all_protected(guests)
+    if not can_change_records or any(guest.state is GuestState.BLOCKED for guest in guests):
         health = Health.CRITICAL
     elif protected and not etcd.unhealthy and all(host.up for host in hosts):
         health = Health.HEALTHY
@@ -330,13 +330,13 @@ class _GuestView:
         return self._pending("failing-over", message)
 
     def _pending(self, code: str, message: str) -> _Verdict:
-        """Return the verdict for a guest that serves no client until a swap has succeeded."""
+        """Return the verdict for a guest that serves no client until a compare-and-swap has succeeded."""
         if obstacle := self._obstacle(message):
             return GuestState.BLOCKED, obstacle
         return GuestState.SWITCHING, Problem(code, message)
 
     def _obstacle(self, situation: str) -> Problem | None:
-        """Return why no swap can end the situation; None: one can."""
+        """Return why no compare-and-swap can end the situation; None: one can."""
         if self._state.frozen:
             hint = "See `checkpointd runbook cluster-frozen`."
             return Problem("cluster-frozen", f"{situation} The cluster is frozen, so this cannot proceed.", hint)

@@ -544,7 +544,7 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
             GaugeMetricFamily, "secondary_vm_state", "1 for the state of the secondary VM.", "state", states
         )
         yield _gauge_of(
-            "secondary_vm_vouched",
+            "secondary_vm_output_acked",
             "1 if a failover would promote the secondary VM.",
             status is not None and status.copy_to_promote == "secondary-vm",
         )

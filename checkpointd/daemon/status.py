@@ -38,7 +38,7 @@ class GuestStatus:
     epoch_age_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover to it would lose
     interval_ns: int | None = None  # the checkpoint interval; with `--on-demand`, the current maximum
     ram_pages: int | None = None  # the guest's memory, in pages of 4 KiB
-    confirmable: bool = False  # whether `standalone --force` (primary) or `failover --force` (secondary) would apply
+    can_force: bool = False  # whether `standalone --force` (primary) or `failover --force` (secondary) would apply
 
     @property
     def name(self) -> str:
@@ -167,7 +167,7 @@ class SecondaryVmStatus:
     rollback_ns: int | None = None  # duration of that rollback
     divergence: str | None = None  # the cause, in the state `diverged`
     problem: Problem | None = None  # the cause, in the state `failed`
-    lost: Problem | None = None  # it has ended after it had vouched, so the guest's memory is unprotected; else null
+    lost: Problem | None = None  # it has ended after an output ack, so the guest's memory is unprotected; else null
     lost_ns: int | None = None  # for how long that has been so
 
 

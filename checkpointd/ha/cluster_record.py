@@ -2,7 +2,8 @@
 
 Each change of the record is a compare-and-swap that raises the term by one. No lease and no clock is involved: a
 standby that stops acknowledging has blocked the owner's output, so it only has to be impossible that the owner unblocks
-its output *and* the standby starts the guest. Each needs a swap from the same record, and only one of them succeeds.
+its output *and* the standby starts the guest. Each needs a compare-and-swap from the same record, and only one of them
+succeeds.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ class StoredRecord:
 
     host: HostId  # this host
     record: ClusterRecord  # the last one that this host has adopted
-    # The highest term for which this host may have sent a swap. Stored before the swap is sent, because a swap that has
-    # timed out can still be applied. On the standby, a term above `record.term` is its *claim*: the secondary then
+    # The highest term for which this host may have sent a compare-and-swap. Stored before it is sent, because one that
+    # has timed out can still be applied. On the standby, a term above `record.term` is its *claim*: the secondary then
     # sends no ack and no other reply to the owner, until a later record is adopted.
     intent: int = 0
 

@@ -303,7 +303,7 @@ class Ownership:
         if stored and record.term <= stored.record.term:
             raise OwnershipError(
                 f"Term {record.term} of {self.display_name} is not adopted, because this host is already in term "
-                f"{stored.record.term}. If etcd was restored, run `checkpointd cluster recover`."
+                f"{stored.record.term}. If etcd was restored, run `checkpointd cluster rebuild`."
             )
         new = self._as_owner(record) if record.owner == host else self._as_other_host(record)
         return replace(new, term=record.term, peer=peer, cluster=StoredRecord(host, record))
@@ -344,8 +344,8 @@ class Ownership:
         )
 
     def with_intent(self, term: int) -> Ownership:
-        """Return the owner's record from the moment at which a swap to `term` may be sent. Raises OwnershipError unless
-        that is the next term.
+        """Return the owner's record from the moment at which a compare-and-swap to `term` may be sent. Raises
+        OwnershipError unless that is the next term.
         """
         if self.cluster is None or not self.cluster.is_owner or term != self.cluster_term + 1:
             raise self._not_in_role("owner", term - 1)
@@ -365,7 +365,7 @@ class Ownership:
 
     def unmanaged(self) -> Ownership:
         """Return the record of a guest that has left the cluster. Idempotent. Raises OwnershipError while a claim or a
-        promotion is unresolved, because its swap may still be applied.
+        promotion is unresolved, because its compare-and-swap may still be applied.
         """
         if self.cluster and (self.cluster.has_claim or self.never_ran):
             raise OwnershipError(

@@ -106,18 +106,18 @@ def decode_delta(
     out: WriteableBuffer,
     nr_pfns: int,
     image: tuple[int, Bitmap],
-    overlay: tuple[int, Bitmap] | None = None,
+    precopy: tuple[int, Bitmap] | None = None,
 ) -> str | None:
     """Decode `body` into `out`, which must have the record's length. Returns a description of the defect, or None if
     the body is valid; the record then passes check_record().
 
-    `image` and `overlay` hold the secondary's pages. Each is the address of pfn 0 and the bitmap of the pages present.
-    The overlay takes precedence.
+    `image` and `precopy` hold the secondary's pages. Each is the address of pfn 0 and the bitmap of the pages present.
+    The pre-copy buffer takes precedence.
     """
     base = ffi.new("struct ck_delta_base *")
     base.image, base.populated = ffi.cast("uint8_t *", image[0]), handle_of(image[1], nr_pfns)
-    if overlay is not None:
-        base.overlay, base.overlaid = (ffi.cast("uint8_t *", overlay[0]), handle_of(overlay[1], nr_pfns))
+    if precopy is not None:
+        base.overlay, base.overlaid = (ffi.cast("uint8_t *", precopy[0]), handle_of(precopy[1], nr_pfns))
     source, at = ffi.from_buffer("uint8_t[]", body), ffi.new("uint64_t *")
     target = ffi.from_buffer("uint8_t[]", out, require_writable=True)
     code = lib.ck_delta_decode(base, nr_pfns, source, len(source), target, len(target), at)

@@ -120,14 +120,14 @@ def unmap_in_steps(image_address: int, length: int) -> None:
     lib.ck_unmap_in_steps(ffi.cast("uint8_t *", image_address), length)
 
 
-def merge(image_address: int, overlay_address: int, nr_pfns: int, overlay: Bitmap, populated: Bitmap) -> None:
-    """Copy the pages in the bitmap `overlay` from the image at `overlay_address` to the one at `image_address`, and
+def merge(image_address: int, precopy_address: int, nr_pfns: int, precopy: Bitmap, populated: Bitmap) -> None:
+    """Copy the pages in the bitmap `precopy` from the image at `precopy_address` to the one at `image_address`, and
     mark them populated there. Raises ValueError if the latter is not page aligned.
     """
     _check_aligned(image_address)
     lib.ck_merge(
         ffi.cast("uint8_t *", image_address),
-        ffi.cast("uint8_t *", overlay_address),
-        handle_of(overlay, nr_pfns),
+        ffi.cast("uint8_t *", precopy_address),
+        handle_of(precopy, nr_pfns),
         handle_of(populated, nr_pfns),
     )

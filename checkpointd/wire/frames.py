@@ -31,7 +31,7 @@ U64_MAX: Final = (1 << 64) - 1
 
 _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
-_VOUCH: Final = struct.Struct("<QQ")
+_OUTPUT_ACK: Final = struct.Struct("<QQ")
 AUDIT_ENTRY: Final = struct.Struct("<Q16s")  # pfn, digest of its page under the session's key
 RESYNC_ENTRY: Final = struct.Struct("<III")  # disk, first region, the first region after the range
 UNCHANGED_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
@@ -112,7 +112,7 @@ class Kind(IntEnum):
 
     DIGESTS = 0xC1
     BULK_ACK = 0xC2
-    VOUCH = 0xC3
+    OUTPUT_ACK = 0xC3
 
     @property
     def channel(self) -> Channel:
@@ -207,7 +207,7 @@ _SHAPES: Final = {
     Kind.MIRROR: _shape("flags sequence", low=24, high=BULK_PAYLOAD_MAX),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),
     Kind.BULK_ACK: _shape("epoch part sequence"),
-    Kind.VOUCH: _shape("epoch", low=16, high=16),
+    Kind.OUTPUT_ACK: _shape("epoch", low=16, high=16),
 }
 
 
@@ -360,8 +360,8 @@ class PartEnd:
 
 
 @dataclass(frozen=True, slots=True)
-class Vouch:
-    """A VOUCH frame: the secondary VM has produced the same output as the primary VM, which may now be released."""
+class OutputAck:
+    """The secondary VM has produced the same output as the primary VM, which may now be released."""
 
     base: int  # the epoch from which the secondary VM runs
     output_epoch: int  # the one that the checkpoint of `base` has opened
@@ -369,11 +369,11 @@ class Vouch:
 
     def frame(self, session: int, term: int) -> tuple[Header, bytes]:
         """Return the header and the payload."""
-        return Header(Kind.VOUCH, session, term, self.base, length=_VOUCH.size), _VOUCH.pack(
+        return Header(Kind.OUTPUT_ACK, session, term, self.base, length=_OUTPUT_ACK.size), _OUTPUT_ACK.pack(
             self.output_epoch, self.count
         )
 
     @classmethod
-    def unpack(cls, header: Header, payload: BytesLike) -> Vouch:
-        """Decode a VOUCH that unpack_message() has returned."""
-        return cls(header.epoch, *_VOUCH.unpack(payload))
+    def unpack(cls, header: Header, payload: BytesLike) -> OutputAck:
+        """Decode an OUTPUT_ACK that unpack_message() has returned."""
+        return cls(header.epoch, *_OUTPUT_ACK.unpack(payload))

@@ -221,7 +221,7 @@ class End:
 class GuestCondition(StrEnum):
     """The state in which a lost engine has left its guest. If the guest has ended, the supervisor sends End instead."""
 
-    RELEASED = "released"  # the guest runs with its output blocked, or another program has stopped it
+    RUNNING = "running"  # the guest runs with its output blocked, or another program has stopped it
     STRANDED = "stranded"  # the guest is suspended, or soon will be, because of the lost engine
 
 
@@ -463,7 +463,7 @@ class SecondaryVmState(StrEnum):
     CREATING = "creating"  # it is being built, until its first rollback ends
     ROLLING_BACK = "rolling-back"  # a later epoch than `base` is acknowledged, and the VM does not run from it yet
     COMPARING = "comparing"  # it runs from `base`, and its output is compared
-    DIVERGED = "diverged"  # it vouches for nothing more until the next checkpoint
+    DIVERGED = "diverged"  # it matches nothing more until the next checkpoint
     FAILED = "failed"  # it cannot be created or rolled back, or it has ended
 
 

@@ -1,4 +1,4 @@
-"""The primary's mirror connection: records of the packet mirror to the secondary, and vouches back
+"""The primary's mirror connection: records of the packet mirror to the secondary, and output acks back
 (docs/reference/wire-protocol.md, section 10).
 """
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import zmq
 
-from checkpointd.wire.frames import FLAG, U32_MAX, Channel, Header, Kind, Vouch, pack_message, unpack_message
+from checkpointd.wire.frames import FLAG, U32_MAX, Channel, Header, Kind, OutputAck, pack_message, unpack_message
 from checkpointd.wire.sockets import BULK, Context, Endpoint, Socket, dealer
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ WINDOW_TIMEOUT_NS: Final = 1_000_000_000
 
 
 class MirrorLink:
-    """Batches records into MIRROR frames, and receives vouches. Never blocks. Only one thread may use it.
+    """Batches records into MIRROR frames, and receives output acks. Never blocks. Only one thread may use it.
 
     libzmq reconnects the socket. Frames that are lost with a connection are not sent again.
     """
@@ -97,18 +97,18 @@ class MirrorLink:
         while self.wants_to_send and self._send_batch():
             self._sent_ns = now
 
-    def receive(self) -> list[Vouch]:
-        """Return the vouches of this session that have arrived. Raises FrameError."""
-        vouches = []
+    def receive(self) -> list[OutputAck]:
+        """Return the output acks of this session that have arrived. Raises FrameError."""
+        output_acks = []
         while int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
             header, payload = unpack_message(self.socket.recv_multipart(), Channel.BULK_TO_PRIMARY)
             if (header.session, header.term) != (self._session, self._term):
                 continue
-            if header.kind is Kind.VOUCH:
-                vouches.append(Vouch.unpack(header, payload))
+            if header.kind is Kind.OUTPUT_ACK:
+                output_acks.append(OutputAck.unpack(header, payload))
             elif header.kind is Kind.BULK_ACK:
                 self._confirm(header.sequence)
-        return vouches
+        return output_acks
 
     def close(self) -> None:
         self.socket.close()

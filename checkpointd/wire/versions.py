@@ -44,7 +44,7 @@ class AddedField(NamedTuple):
 SUPPORTED = VersionRange(16, 17)
 # What the versions after SUPPORTED.oldest have added. Remove an entry when all supported versions have it.
 # The first version that has each Kind, by name.
-ADDED_KINDS: dict[str, int] = {"COLO_REQUEST": 17, "COLO_REPORT": 17, "MIRROR": 17, "VOUCH": 17}
+ADDED_KINDS: dict[str, int] = {"COLO_REQUEST": 17, "COLO_REPORT": 17, "MIRROR": 17, "OUTPUT_ACK": 17}
 ADDED_FIELDS: list[AddedField] = [
     AddedField(17, "CHECK_REPLY", ("disk_journal",), 0),
     AddedField(17, "HELLO", ("colo",), assumed=False),

@@ -205,7 +205,7 @@ def _kill_host(guest: _Guest) -> dict[str, Any]:
     """
     replica: dict[str, Any] = {}
 
-    def frozen_after_vouch() -> bool:
+    def frozen_after_output_ack() -> bool:
         if guest.replica()["copy_to_promote"] != "secondary-vm":  # a freeze delays output, which causes a checkpoint
             return False
         guest.primary.process.send_signal(signal.SIGSTOP)  # otherwise a checkpoint could follow the check
@@ -216,7 +216,7 @@ def _kill_host(guest: _Guest) -> dict[str, Any]:
             return False
         return True
 
-    guest.wait_for(frozen_after_vouch, "the secondary VM to vouch for output")
+    guest.wait_for(frozen_after_output_ack, "the first output ack")
     guest.host.kill()
     guest.primary.kill()
     return replica

@@ -382,4 +382,4 @@ groups:
           summary: "The cluster is frozen"
           description: >-
             etcd has lost records, probably by a restore. Guests keep running, but none can fail over. Run `checkpointd
-            cluster recover`.
+            cluster rebuild`.

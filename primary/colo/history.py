@@ -23,7 +23,7 @@ class ColoEvent:
 def events(before: ColoStatus, after: ColoStatus) -> Iterator[ColoEvent]:
     """Yield what has happened between two consecutive statuses."""
     if before.vm_lost_ns is None and after.vm_lost_ns is not None:
-        text = "The secondary VM has ended after it vouched for output. The guest's memory is unprotected."
+        text = "The secondary VM has ended after an output ack. The guest's memory is unprotected."
         yield ColoEvent(before.mode, "vm-lost", text, problems.VM_LOST.code)
     if after.mode == "colo" and before.mode != "colo":
         yield ColoEvent(before.mode, "colo", "COLO is in effect.")

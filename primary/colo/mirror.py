@@ -1,4 +1,4 @@
-"""The mirror thread: sends the packet mirror to the secondary, and releases the output for which that vouches.
+"""The mirror thread: sends the packet mirror to the secondary, and releases the output that it acknowledges.
 
 It does not depend on the epoch loop, which may be in a pause. It parses no packet.
 """
@@ -108,7 +108,7 @@ class MirrorThread:
             ready = dict(poller.poll(wait_ms))
             now = self._clock()
             if link.socket in ready:  # first, because clients are waiting
-                self._release_vouched(link, now)
+                self._release_acked(link, now)
             if wake in ready:
                 self._wake.clear()
                 while self._posted:
@@ -118,12 +118,12 @@ class MirrorThread:
             link.flush(now)
             self.oldest = self._frames.oldest
 
-    def _release_vouched(self, link: MirrorLink, now: int) -> None:
-        for vouch in link.receive():
-            if self._frames.vouched(vouch, now):
-                failpoints.point("primary.before-vouched-release")
-                self._release(vouch.output_epoch, vouch.count)
-                failpoints.point("primary.after-vouched-release")
+    def _release_acked(self, link: MirrorLink, now: int) -> None:
+        for output_ack in link.receive():
+            if self._frames.output_acked(output_ack, now):
+                failpoints.point("primary.before-early-release")
+                self._release(output_ack.output_epoch, output_ack.count)
+                failpoints.point("primary.after-early-release")
 
     def _read_records(self, link: MirrorLink, now: int) -> bool:
         """Queue up to one batch of records. Return False at the end of the stream."""

@@ -1,11 +1,11 @@
-"""The output frames that wait for a vouch or a checkpoint, as the packet mirror shows them. Pure; times are ns."""
+"""The mirrored output frames that wait for an output ack or a checkpoint. Pure; times are ns."""
 
 from __future__ import annotations
 
 from collections import deque
 from typing import NamedTuple
 
-from checkpointd.wire.frames import FrameError, Vouch
+from checkpointd.wire.frames import FrameError, OutputAck
 
 
 class Releases(NamedTuple):
@@ -32,7 +32,7 @@ class _OutputEpoch:
 
 
 class WaitingFrames:
-    """Checks each vouch, and measures how long frames wait."""
+    """Checks each output ack, and measures how long frames wait."""
 
     def __init__(self) -> None:
         self._epochs: dict[int, _OutputEpoch] = {}  # by the output buffer's number
@@ -54,21 +54,25 @@ class WaitingFrames:
         self._opened_by[epoch] = closed + 1
         self._closed = closed
 
-    def vouched(self, vouch: Vouch, now: int) -> bool:
-        """Return whether the frames of a vouch must be released now (invariant 1). Raises FrameError if the secondary
-        VM cannot have produced them: a failover to a later checkpoint could then revoke them.
+    def output_acked(self, output_ack: OutputAck, now: int) -> bool:
+        """Return whether the frames of an output ack must be released now (invariant 1). Raises FrameError if the
+        secondary VM cannot have produced them: a failover to a later checkpoint could then revoke them.
         """
-        opened = self._opened_by.get(vouch.base)
+        opened = self._opened_by.get(output_ack.base)
         if opened is None:  # obsolete: a later ack has released its output epoch
             return False
-        if vouch.output_epoch != opened:
-            raise FrameError("output epoch of VOUCH", f"is {vouch.output_epoch}, but its base has opened {opened}")
+        if output_ack.output_epoch != opened:
+            raise FrameError(
+                "output epoch of OUTPUT_ACK", f"is {output_ack.output_epoch}, but its base has opened {opened}"
+            )
         epoch = self._epochs.get(opened) or _OutputEpoch()
-        if vouch.count > epoch.seen:
-            raise FrameError("count of VOUCH", f"is {vouch.count}, but only {epoch.seen} frames were mirrored")
-        if vouch.count <= epoch.released:
+        if output_ack.count > epoch.seen:
+            raise FrameError(
+                "count of OUTPUT_ACK", f"is {output_ack.count}, but only {epoch.seen} frames were mirrored"
+            )
+        if output_ack.count <= epoch.released:
             return False
-        frames, wait_ns = self._remove(epoch, vouch.count, now)
+        frames, wait_ns = self._remove(epoch, output_ack.count, now)
         old = self.releases
         self.releases = Releases(old.by_comparison + frames, old.by_checkpoint, old.wait_ns + wait_ns)
         return True

@@ -9,7 +9,7 @@
     starting, active  stopped   the guest is not protected, or a switchover starts
 
 Only `active` suspends the periodic checkpoints of Remus. No decision here affects safety: output leaves only for an ack
-or a vouch.
+or an output ack.
 
 Each checkpoint causes a rollback, which may take longer than --interval. A checkpoint for a frame that waits meanwhile
 would only cause the next rollback. So a *grace period* follows each checkpoint, in which no frame counts as late. Its

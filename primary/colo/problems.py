@@ -15,7 +15,7 @@ NO_OUTPUT = Problem(
 )
 VM_LOST = Problem(
     "colo-vm-lost",
-    "The secondary VM has ended after it vouched for output. Until the next checkpoint is acknowledged, a failover "
+    "The secondary VM has ended after an output ack. Until the next checkpoint is acknowledged, a failover "
     "boots the guest from its disks. A guest without disks needs `checkpointd failover GUEST --force`.",
     "If this persists, check the replication link.",
 )

@@ -1,7 +1,7 @@
 """Decides when the next checkpoint starts. Pure; times are nanoseconds.
 
 The interval is the time between the starts of two checkpoints. It is fixed (--interval TIME), adapts to a target
-(--interval auto), ends as soon as output waits (--on-demand), or is stretched while a secondary VM vouches for output
+(--interval auto), ends as soon as output waits (--on-demand), or is stretched while a secondary VM matches output
 (--mode colo). A Trigger can start a checkpoint earlier.
 """
 
@@ -285,7 +285,7 @@ class Trigger(StrEnum):
     DISKS_FULL = "disks-full"  # the write log is half full; once it is full, the guest's writes block
     OUTPUT_WAITS = "output-waits"  # the guest has sent a packet (--on-demand)
     DIVERGED = "diverged"  # COLO: the output of the secondary VM differs
-    OUTPUT_LATE = "output-late"  # COLO: a packet has waited for a vouch for too long
+    OUTPUT_LATE = "output-late"  # COLO: a packet has waited for an output ack for too long
     MEMORY_FULL = "memory-full"  # COLO: the dirty pages would fill MAX_FILL of an arena
     VM_LOST = "vm-lost"  # COLO: the secondary VM has ended while it was the copy to promote
 

@@ -1,4 +1,4 @@
-"""The comparator: decides which of the primary VM's frames the secondary VM vouches for (docs/design/comparator.md).
+"""The comparator: decides which of the primary VM's frames the secondary VM matches (docs/design/comparator.md).
 
 A frame matches if no client could notice a promotion of the secondary VM right after its release. The comparator is a
 pure state machine, without I/O or a clock. A frame that never matches is released by the primary's next checkpoint.
@@ -75,7 +75,7 @@ class _Comparison:
     """Compares one output epoch of the primary VM with the output of one run of the secondary VM."""
 
     def __init__(self, limits: ComparatorLimits, history: dict[_Connection, SentState]) -> None:
-        self.vouched = 0
+        self.matched = 0
         self.divergence: Divergence | None = None
         self.accepting = True  # whether further frames of the primary VM can match
         self._limits = limits
@@ -96,7 +96,7 @@ class _Comparison:
         """Queue a frame. Call this before the frame enters the history, which must describe the base checkpoint."""
         if not self.accepting:
             return
-        if record.number != self.vouched + len(self._pending) + 1:
+        if record.number != self.matched + len(self._pending) + 1:
             self.diverge(Divergence.RECORD_LOST)
             return
         if packet is None:
@@ -188,7 +188,7 @@ class _Comparison:
         return flow
 
     def _advance(self) -> None:
-        """Vouch for the oldest pending frames, as far as they match."""
+        """Count the oldest pending frames, as far as they match."""
         pending = self._pending
         while pending:
             packet, flow, cost, _ = pending[0]
@@ -205,14 +205,14 @@ class _Comparison:
                 return
             pending.popleft()
             self._size -= cost
-            self.vouched += 1
+            self.matched += 1
 
 
 class Comparator:
     """The comparator and the input queue for one packet mirror, across all rollbacks of the secondary VM.
 
     Pass every record to record(). Between start() and stop(), also pass the VM's frames to vm_output(). After either,
-    and after each tick(), call deliver(), and read `vouched` and `divergence`. `parse` reads the backend's frames, and
+    and after each tick(), call deliver(), and read `matched` and `divergence`. `parse` reads the backend's frames, and
     must not raise.
     """
 
@@ -241,9 +241,9 @@ class Comparator:
         self.output_epoch: int | None = None  # the one being compared; None until the base's CHECKPOINT record arrives
 
     @property
-    def vouched(self) -> int:
+    def matched(self) -> int:
         """The number of frames of `output_epoch`, from its first, that may be released."""
-        return self._comparison.vouched if self._comparison else 0
+        return self._comparison.matched if self._comparison else 0
 
     @property
     def divergence(self) -> Divergence | None:
@@ -368,7 +368,7 @@ class Comparator:
         elif self._comparison and self.output_epoch is not None and record.output_epoch > self.output_epoch:
             self._comparison.accepting = False  # the history is about to get ahead of the base
         if packet and (receiver := packet.receiver):
-            waits = comparison is not None and comparison.vouched < record.number
+            waits = comparison is not None and comparison.matched < record.number
             self._neighbours.primary_output(record.interface, receiver, waits=waits)
         elif isinstance(packet, Datagram) and packet.solicited:
             self._neighbours.primary_request(record.interface, packet.solicited)

@@ -11,10 +11,10 @@
 | idle | rolling-back | a later epoch than the VM's base is committed, and none is pending. So rollbacks coalesce |
 | idle | comparing | the VM's base is the last acked epoch, and that is committed and audited |
 | comparing, paused | idle | a later epoch is acked |
-| comparing | paused | vouching has to stop, and the VM is the copy to promote |
+| comparing | paused | output acks have to stop, and the VM is the copy to promote |
 | any | closing | the VM has failed or is not wanted, and it is not the copy to promote |
 
-Safety is decided by the guest's SecondaryMachine, which permits each vouch and selects the copy to promote. This
+Safety is decided by the guest's SecondaryMachine, which permits each output ack and selects the copy to promote. This
 machine only reads that state. It never rolls back or destroys the copy to promote, and no commit or ack waits for it.
 """
 
@@ -220,7 +220,7 @@ class SecondaryVmMachine:
 
     @property
     def _is_wanted(self) -> bool:
-        return bool(self.attempt) and not self.failure and self._replica.may_vouch
+        return bool(self.attempt) and not self.failure and self._replica.may_ack_output
 
     def _advance(self) -> list[VmInstruction]:
         replica, phase = self._replica, self.phase

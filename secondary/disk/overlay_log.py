@@ -1,4 +1,5 @@
-"""The overlay log: the disk writes of a secondary VM that has vouched, on stable storage (docs/design/disks.md).
+"""The overlay log: the disk writes of a secondary VM whose output was acknowledged, on stable storage
+(docs/design/disks.md).
 
 The log is a series of records. Each has the VM's writes to all disks since the previous one, so each prefix of the log
 is a crash-consistent state of the VM's disks. A record consists of a header, a table of extents, their data, padding

@@ -111,7 +111,7 @@ class GuestDisks:
         self._error: DiskError | None = None  # what has ended the session; the next one is refused with it
         self._replica: int | None = None  # the committed epoch of the guest's memory that the volumes belong to
         self._merged = False  # they also have writes of the secondary VM, until the next commit
-        self.vouched: DiskOverlay | None = None  # see retain()
+        self.retained_overlay: DiskOverlay | None = None  # see retain()
         self._final_pending: EndReason | None = None  # how the guest has ended, until its last writes are synced
         self._handed_over_epoch: EpochId | None = None  # the result of DiskStore.hand_over(), until the next session
 
@@ -137,12 +137,12 @@ class GuestDisks:
         return True
 
     def retain(self, overlay: DiskOverlay) -> None:
-        """Keep the overlay of a secondary VM that is about to vouch, even if that VM ends, and log it at each sync().
-        Both end with the next commit. The VM's base must be the last acked epoch. Never blocks.
+        """Keep the overlay of a secondary VM before its first output ack, even if that VM ends, and log it at each
+        sync(). Both end with the next commit. The VM's base must be the last acked epoch. Never blocks.
         """
-        self.vouched = overlay
+        self.retained_overlay = overlay
         if (store := self._store) is not None and overlay.base is store:
-            store.vouched = overlay
+            store.retained_overlay = overlay
 
     @property
     def overlay_log_full(self) -> bool:
@@ -153,7 +153,7 @@ class GuestDisks:
     def overlay_log_error(self) -> str:
         """Why the writes of the retained overlay do not reach stable storage; empty: they do."""
         store = self._store
-        return store.overlay_log.error if store and self.vouched else ""
+        return store.overlay_log.error if store and self.retained_overlay else ""
 
     @property
     def resync_interrupted(self) -> bool:
@@ -479,7 +479,7 @@ class GuestDisks:
         if self._store is not None:
             self._store.commit(EpochId(self._term, epoch))
             self._replica, self._closed, self._merged = epoch, self._seen, False
-            self._committed_point, self.vouched = self._point, None
+            self._committed_point, self.retained_overlay = self._point, None
 
     def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
         """Queue a part for the volumes without the journal. The final part makes them consistent."""
@@ -713,7 +713,7 @@ class GuestDisks:
             store.close()
         with self._sizing:
             self._memory.release()
-        self._replica = self.vouched = None
+        self._replica = self.retained_overlay = None
         self._accepting = False
         self.sync_problem = None
 

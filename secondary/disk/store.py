@@ -129,8 +129,9 @@ class DiskStore:
         self._committed = WriteSet()  # since the last batch
         self.committed = EpochId(0, 0)  # the last epoch that was committed
         self._advanced = False  # there was a commit or a merge since the last batch; guarded by `_memory`
-        # The overlay of the secondary VM that has vouched since the last commit, which sync() logs. Any thread sets it.
-        self.vouched: DiskOverlay | None = None
+        # The overlay of the secondary VM whose output was acknowledged since the last commit, which sync() logs. Any
+        # thread sets it.
+        self.retained_overlay: DiskOverlay | None = None
         self._batch: Batch | None = None  # being written to the volumes; kept after an error
         self._journalled = False  # `_batch` is durable in the journal, and must not be rewritten there
         self._resync_queued = 0  # bytes that wait to be written to the volumes, including zeros
@@ -239,7 +240,7 @@ class DiskStore:
             self._committed.update(self._admitted)
             self._admitted = WriteSet()
             self.committed, self._committed_time = epoch, self._clock()
-            self._advanced, self.vouched = True, None
+            self._advanced, self.retained_overlay = True, None
 
     def discard_admitted(self) -> None:
         """Drop the uncommitted writes, because the primary will send them again."""
@@ -249,7 +250,7 @@ class DiskStore:
     def sync(self, *, final: bool = False) -> EpochId:
         """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage. `final`:
         record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError. Also logs the
-        `vouched` overlay, whose errors are only reported in `overlay_log`.
+        retained overlay, whose errors are only reported in `overlay_log`.
 
         Returns `synced`, which does not advance if no disk has changed.
         """
@@ -273,7 +274,11 @@ class DiskStore:
                 self._advanced = False
             self._finish_batch()
             with self._memory:  # which defers the next commit, and so the VM's rollback
-                writes = self.vouched.take_unlogged() if self.vouched and not self._advanced else WriteSet()
+                writes = (
+                    self.retained_overlay.take_unlogged()
+                    if self.retained_overlay and not self._advanced
+                    else WriteSet()
+                )
             self.overlay_log.append(writes, self._volumes, self._clock())
             return self.synced
 
@@ -304,7 +309,7 @@ class DiskStore:
             self.sync()
         failpoints.point("disk.before-open")
         with self._files:
-            self.time, self.vouched = self._committed_time, None
+            self.time, self.retained_overlay = self._committed_time, None
             self.overlay_log.begin(self._number + 1)  # the next superblock's
             self._write_superblock(DiskState.IN_USE, self.synced)
         failpoints.point("disk.after-open")
@@ -329,7 +334,11 @@ class DiskStore:
     @property
     def overlay_log_full(self) -> bool:
         """Whether a checkpoint is due. Unlike the overlay, its log also grows if the VM rewrites the same sectors."""
-        return self.vouched is not None and not (self._advanced or self._batch) and self.overlay_log.length > self._area
+        return (
+            self.retained_overlay is not None
+            and not (self._advanced or self._batch)
+            and self.overlay_log.length > self._area
+        )
 
     def geometry(self, disk: str) -> Geometry:
         """Return the size of a disk and the sector size of its volume. Raises KeyError."""
@@ -383,7 +392,7 @@ class DiskStore:
         with self._memory:
             self._committed.update(layer)
             self.committed, self._committed_time = self.synced, when
-            self._advanced, self.vouched = True, None
+            self._advanced, self.retained_overlay = True, None
 
     # ------------------------------------------------------------ administration
 
@@ -450,7 +459,7 @@ class DiskStore:
                 self._committed.update(self._admitted)
                 self._admitted = WriteSet()
                 self.resume = self._resume_before = point
-                self.vouched = None
+                self.retained_overlay = None
             self._sync_volumes()  # samples must not be taken from data that a power failure can still lose
             self._store_resync_state(point, WriteSet())
             self.mismatch = None

@@ -1,4 +1,4 @@
-"""Stores the claim of a cluster's standby, and an operator's override of its swap (ha/cluster_record.py)."""
+"""Stores the claim of a cluster's standby, and an operator's override of it (ha/cluster_record.py)."""
 
 from __future__ import annotations
 

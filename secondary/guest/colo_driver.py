@@ -1,7 +1,8 @@
 """Runs one guest's secondary VM: executes the instructions of its state machine, and feeds the comparator.
 
-The driver runs on the server thread, so no VOUCH can be sent after the guest's SecondaryMachine has stopped vouching.
-Each call handles one batch of frames. Calls that block run on the *rollback* thread, which starts with the first one.
+The driver runs on the server thread, so no OUTPUT_ACK can be sent after the guest's SecondaryMachine has stopped output
+acks. Each call handles one batch of frames. Calls that block run on the *rollback* thread, which starts with the first
+one.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.jobs import JobThread, ignore_result
 from checkpointd.wire import messages
-from checkpointd.wire.frames import BytesLike, FrameError, Header, Vouch
+from checkpointd.wire.frames import BytesLike, FrameError, Header, OutputAck
 from checkpointd.wire.messages import Divergence, SecondaryVmState
 from checkpointd.wire.server import Peer
 
@@ -75,8 +76,8 @@ class SecondaryVmDriver:
         self._instance: VmInstance | None = None
         self._comparator: Comparator | None = None  # for all rollbacks of `_instance`
         self._watched_fd: int | None = None  # the VM's, while it is compared
-        self._mirror: tuple[Peer, Header] | None = None  # the last MIRROR, to whose connection a VOUCH goes
-        self._vouched = 0  # the count of this comparison's last VOUCH
+        self._mirror: tuple[Peer, Header] | None = None  # the last MIRROR, to whose connection an OUTPUT_ACK goes
+        self._acked_frames = 0  # the count of this comparison's last OUTPUT_ACK
         self._interval_ns = 0  # see on_request()
         self._rollback_started_ns = 0
         self._report = self.machine.report()  # the current state
@@ -89,7 +90,7 @@ class SecondaryVmDriver:
         lost = replica.session.vm_lost
         if replica.state in PROMOTED or not (self.machine.is_active or lost):
             return None
-        postponed = report.state is SecondaryVmState.CREATING and not replica.may_vouch  # none is being built
+        postponed = report.state is SecondaryVmState.CREATING and not replica.may_ack_output  # none is being built
         return SecondaryVmStatus(
             state=str(SecondaryVmState.NONE if postponed else report.state),
             base=report.base or None,
@@ -137,16 +138,16 @@ class SecondaryVmDriver:
                 self._comparator.record(record)
         self._compare()
 
-    def send_vouch(self, step: ev.SendVouch) -> None:
-        """Send a VOUCH. If it is lost, the next one or a checkpoint releases its frames."""
+    def send_output_ack(self, step: ev.SendOutputAck) -> None:
+        """Send an OUTPUT_ACK. If it is lost, the next one or a checkpoint releases its frames."""
         assert self._mirror is not None, "frames have been compared"
         peer, header = self._mirror
         if self._instance is not None and (overlay := self._instance.overlay) is not None:
             self._guest.worker.disks.retain(overlay)
-        failpoints.point("secondary.before-vouch")
-        vouch = Vouch(step.base, step.output_epoch, step.count)
-        self._link.send_bulk(peer, *vouch.frame(header.session, header.term))
-        failpoints.point("secondary.after-vouch")
+        failpoints.point("secondary.before-output-ack")
+        output_ack = OutputAck(step.base, step.output_epoch, step.count)
+        self._link.send_bulk(peer, *output_ack.frame(header.session, header.term))
+        failpoints.point("secondary.after-output-ack")
 
     def tick(self) -> None:
         if self._comparator is not None:
@@ -195,7 +196,7 @@ class SecondaryVmDriver:
             return
         assert instance is not None and comparator is not None and base is not None  # noqa: PT018
         disks, overlay = self._guest.worker.disks, instance.overlay
-        if error := disks.overlay_log_error:  # further vouches would confirm writes that a power failure loses
+        if error := disks.overlay_log_error:  # further output acks would confirm writes that a power failure loses
             self._handle(colo.VmFailed(error))
             return
         ready = False
@@ -209,9 +210,11 @@ class SecondaryVmDriver:
             duration_ns = self._clock() - self._rollback_started_ns
             self._guest.metrics.rollback(duration_ns)
             self._handle(colo.VmReady(duration_ns))
-        if comparator.vouched > self._vouched and comparator.output_epoch is not None and self._mirror:
-            self._vouched = comparator.vouched
-            self._guest.handle(ev.OutputMatched(self._mirror[1].session, base, comparator.output_epoch, self._vouched))
+        if comparator.matched > self._acked_frames and comparator.output_epoch is not None and self._mirror:
+            self._acked_frames = comparator.matched
+            self._guest.handle(
+                ev.OutputMatched(self._mirror[1].session, base, comparator.output_epoch, self._acked_frames)
+            )
         if self._report.divergence is None:
             if comparator.divergence:
                 self._handle(colo.Diverged(comparator.divergence))
@@ -231,7 +234,7 @@ class SecondaryVmDriver:
 
     def _start_comparison(self, base: int) -> None:
         assert self._instance is not None and self._comparator is not None, "it has been opened"  # noqa: PT018
-        self._vouched = 0
+        self._acked_frames = 0
         with self._containing_bugs():
             self._comparator.start(base)
             fd = self._instance.vm.fileno()
@@ -282,7 +285,9 @@ class SecondaryVmDriver:
                 assert instance is not None, "it has been compared"
                 self._jobs.submit(partial(self._pause, instance), ignore_result)
             case colo.ReportEnd(text):
-                self._guest.handle(ev.SecondaryVmEnded(text, has_disks=self._guest.worker.disks.vouched is not None))
+                self._guest.handle(
+                    ev.SecondaryVmEnded(text, has_disks=self._guest.worker.disks.retained_overlay is not None)
+                )
             case colo.CloseVm():
                 self._instance = self._comparator = self._mirror = None
                 if instance is not None:

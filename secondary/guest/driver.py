@@ -25,7 +25,7 @@ from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher
 from checkpointd.secondary.disk.monitor import VolumeMonitor
-from checkpointd.secondary.disk.snapshot_freeze import VolumeFreezer
+from checkpointd.secondary.disk.quiesce import VolumeQuiescer
 from checkpointd.secondary.guest import claims
 from checkpointd.secondary.guest.colo_driver import GuestAccess, SecondaryVmDriver
 from checkpointd.secondary.guest.context import DriverContext, GuardedLink, ReplicaFacts
@@ -131,7 +131,7 @@ class GuestDriver:
             worker.disks, self._disk_jobs, synced=self._receiver.on_disks_synced, alarm=self._raise_alarm
         )
         self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._on_volume_changed)
-        self.freezer = VolumeFreezer(worker.disks, self._disk_jobs, link.post, clock)
+        self.quiescer = VolumeQuiescer(worker.disks, self._disk_jobs, link.post, clock)
         self._switchover = SwitchoverResponder(f"switchover-{uuid[:8]}", self.machine, link)
         access = GuestAccess(
             self.machine, self.handle, self._send, worker, self._replica_jobs, metrics, self._publishing
@@ -330,8 +330,8 @@ class GuestDriver:
         if isinstance(message, messages.EngineLost):
             self._receiver.yield_memory()
             detail = f"the guest is {message.guest}; {message.detail}"
-            released = message.guest is messages.GuestCondition.RELEASED
-            self.handle(ev.EngineLostReceived(session, released, detail, self._clock()))
+            running = message.guest is messages.GuestCondition.RUNNING
+            self.handle(ev.EngineLostReceived(session, running, detail, self._clock()))
             return
         self.handle(ev.MessageReceived(session))
         self._receiver.on_primary_alive()
@@ -367,7 +367,7 @@ class GuestDriver:
             failpoints.point("secondary.handover")
             self._handover_ns = self._clock()
         self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header)))
-        return self.managed or self._switchover.on_handover(peer, header)  # in a cluster, the swap is the reply
+        return self.managed or self._switchover.on_handover(peer, header)  # a cluster replies by its record
 
     def _check_can_start(self, hello: messages.Hello) -> Problem | None:
         """Return why a promotion would fail now. Fencing does not count. May hang."""
@@ -472,7 +472,7 @@ class GuestDriver:
         return unreachable_ns
 
     def _tick_disks(self, now_ns: int) -> None:
-        if not self.freezer.holds(journal_full=self._receiver.waits_for_sync):
+        if not self.quiescer.holds(journal_full=self._receiver.waits_for_sync):
             self._flusher.tick(now_ns)
         self._volume_monitor.tick(now_ns)
         stall = self._worker.disks.stall
@@ -544,8 +544,8 @@ class GuestDriver:
                 if final:
                     self._reporter.acked_ns = self._clock()
                 failpoints.point("secondary.after-ack")
-            case ev.SendVouch():
-                self._colo.send_vouch(step)
+            case ev.SendOutputAck():
+                self._colo.send_output_ack(step)
             case ev.SendCommitted(epoch, commit_ns, audited):
                 self._send(messages.Committed(epoch, commit_ns, audited))
             case ev.SendResyncRequest(reason):
@@ -793,14 +793,14 @@ class GuestDriver:
         """Call `then` on the server thread once the replica thread has executed all earlier instructions."""
         self._replica_jobs.submit(lambda: None, lambda _: ignore_result(then()))
 
-    def release(self, reason: str, *, replica: bool, then: Callable[[bool], None]) -> None:
+    def evict(self, reason: str, *, replica: bool, then: Callable[[bool], None]) -> None:
         """Drop this process's copy of the guest; a memory replica only with `replica`. `then` receives whether that
         succeeded, once the volumes are closed and the failover record is removed.
         """
-        if not self.machine.releasable or (self.machine.has_replica and not replica):
+        if not self.machine.evictable or (self.machine.has_replica and not replica):
             then(False)
             return
-        self.handle(ev.ReleaseRequested(reason))
+        self.handle(ev.EvictionRequested(reason))
         self._replica_jobs.submit(
             lambda: not self._worker.disks.are_open, lambda closed: self._fencer_jobs.submit(lambda: closed, then)
         )

@@ -53,7 +53,7 @@ class _Phase(Enum):
 
 
 class Quarantine:
-    """Owns what a failed driver has left. Runs on the server thread, and never acks, vouches, fences or promotes."""
+    """Owns what a failed driver has left. Runs on the server thread, and never acks, fences or promotes."""
 
     def __init__(
         self, uuid: str, driver: GuestDriver | None, cause: Problem, link: ServerLink, records: OwnershipStore
@@ -169,7 +169,7 @@ class Quarantine:
         self.may_have_replica = False
         return None
 
-    def release(self, *, replica: bool) -> bool:
+    def evict(self, *, replica: bool) -> bool:
         """Return whether the volumes are closed. `replica`: an operator discards a replica that is kept."""
         if replica and self._phase is _Phase.STOPPED:
             self.may_have_replica = False

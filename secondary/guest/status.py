@@ -107,7 +107,7 @@ class GuestReporter:
             alarm=self.alarm,
             fence_problem=fence_problem,
             suspect=machine.suspect,
-            confirmable=machine.can_force,
+            can_force=machine.can_force,
             handover=machine.handover,
             secondary_vm=secondary_vm,
             peer=self.address or None,
@@ -136,7 +136,7 @@ class GuestReporter:
             not_ready=error,
             term=machine.term,
             committed_epoch=machine.committed,
-            confirmable=machine.committed is not None and machine.peer.unreachable_ns > 0,
+            can_force=machine.committed is not None and machine.peer.unreachable_ns > 0,
             handover=machine.session.handover is not None and machine.session.handover == machine.committed,
             suspect=machine.suspect or machine.session.outdated,
         )
@@ -190,13 +190,13 @@ class GuestReporter:
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
         if self._machine.session.boots:
             text += " The secondary VM had ended, so the guest was booted with that VM's disk writes."
-        elif self._machine.session.vouched:
+        elif self._machine.session.output_acked:
             text += " The running secondary VM was promoted, so the output since that epoch remains valid."
         elif self._machine.session.vm_lost:
             text += (
                 " That checkpoint was promoted by force, because the secondary VM had ended. Later changes are lost."
             )
         elif self.in_colo_mode:
-            text += " That checkpoint was promoted, because no secondary VM had vouched for later output."
+            text += " That checkpoint was promoted, because no later output of a secondary VM was acknowledged."
         contact = "" if last_contact is None else f" The primary's last message arrived at {utc(last_contact)}."
         return Problem("promoted", f"{text} {self._machine.reason}{contact}")

@@ -158,7 +158,7 @@ class ReplicaWorker:
         # Not shared with the server thread, which has a key object for frames.
         self._key = DigestKey(hello.digest_seed)
         if self._replica is not None:
-            self._replica.discard_overlay()
+            self._replica.discard_precopy()
             self._replica.max_pages = hello.info.max_pages
             if self._replica.nr_pfns != hello.info.nr_pfns:
                 self._restorer.discard()
@@ -347,7 +347,7 @@ class ReplicaWorker:
             try:
                 self._require_vm().merge(self.disks.merge)
             except VmEndedError as error:
-                if (overlay := self.disks.vouched) is None:
+                if (overlay := self.disks.retained_overlay) is None:
                     return SecondaryVmEnded(str(error))
                 self._close_vm()  # which ends the writes that were in flight
                 self.disks.merge(overlay)
@@ -415,7 +415,8 @@ class ReplicaWorker:
             self._restorer.purge(self._uuid)  # the warm domain has replaced the VM
             self._close_replica(remove=True)  # its epoch is older than the volumes
             stored = self._failover_log.records.load(self._uuid).cluster
-            # After a swap the agent decides: it relinquishes the guest if the former owner still has its memory.
+            # After a compare-and-swap the agent decides: it relinquishes the guest if the former owner still has its
+            # memory.
             if not paused and (stored is None or stored.record.cause is Cause.FORCED):
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
                 if stored:  # the start gate refuses a guest that can still be relinquished

@@ -67,7 +67,7 @@ class ClusterMachine(SecondaryMachine):
         self.muted = not record.cluster.is_standby or record.cluster.has_claim
         self._engine_restart_ns = policy.engine_restart_ns
         self._engine_lost_ns = 0  # when the supervisor first reported the session's engine lost
-        self._forced = False  # an operator has overridden the swap of this claim
+        self._forced = False  # an operator has overridden the compare-and-swap of this claim
         if record.cluster.has_claim:
             self._enter(SecondaryState.CLAIMED, problems.CLAIMED_EARLIER)
 
@@ -172,7 +172,7 @@ class ClusterMachine(SecondaryMachine):
             self._claim()
 
     def _relinquish(self, event: ev.HandoverReceived) -> None:
-        """Do nothing: the agent returns the guest, by a swap."""
+        """Do nothing: the agent returns the guest, by a compare-and-swap."""
 
     def _claim(self) -> None:
         """Stop acknowledging for the rest of this term, and store the claim. The replica has an acked epoch."""
@@ -219,16 +219,16 @@ class ClusterMachine(SecondaryMachine):
         self.reason = problem
 
     def _promote(self) -> None:
-        self.failover.defects_at_attempt = self.defects  # after the swap, the replica is the only copy of the memory
+        self.failover.defects_at_attempt = self.defects  # from now on, the replica is the only copy of the memory
         super()._promote()
 
     # ------------------------------------------------------------ operators and internal errors
 
-    def _on_release(self, reason: Problem) -> None:
+    def _on_eviction(self, reason: Problem) -> None:
         if self.muted:  # the failover record stays, because a stored claim may still win
             self._drop(reason)
         else:
-            super()._on_release(reason)
+            super()._on_eviction(reason)
 
     def _inherit_before_term(self, record: Ownership, cause: Problem) -> None:
         if self.state is SecondaryState.CLAIMED:
@@ -253,8 +253,8 @@ class ClusterMachine(SecondaryMachine):
     # ------------------------------------------------------------ queries
 
     @property
-    def releasable(self) -> bool:
-        return super().releasable and self.failover.step is not FailoverStep.FENCING
+    def evictable(self) -> bool:
+        return super().evictable and self.failover.step is not FailoverStep.FENCING
 
     @property
     def awaits_fence(self) -> bool:

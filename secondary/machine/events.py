@@ -180,7 +180,7 @@ class DisksFlushed(SecondaryEvent):
 class EngineLostReceived(SessionEvent):
     """The supervisor on the primary's host reports that the session's engine is lost."""
 
-    released: bool  # the guest runs with its output blocked, or was stopped externally; otherwise it is stalled
+    running: bool  # the guest runs with its output blocked, or was stopped externally; otherwise it is stalled
     detail: str
     now_ns: int
 
@@ -260,7 +260,7 @@ class GuestPolled(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseRequested(SecondaryEvent):
+class EvictionRequested(SecondaryEvent):
     """An operator discards this host's copy of the guest, or starts the guest from its disks."""
 
     reason: str
@@ -311,7 +311,7 @@ class RecordLoaded(SecondaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class ClaimRequested(SecondaryEvent):
-    """The agent has quorum, and would swap from the record of `term`. `forced`: an operator overrides that swap."""
+    """The agent has quorum, and would replace the record of `term`. `forced`: an operator overrides etcd."""
 
     term: int
     forced: bool = False
@@ -371,7 +371,7 @@ class SendAck:
 
 
 @dataclass(frozen=True, slots=True)
-class SendVouch:
+class SendOutputAck:
     base: int
     output_epoch: int
     count: int
@@ -522,7 +522,7 @@ Reply = (
     SendHelloAck
     | SendRefused
     | SendAck
-    | SendVouch
+    | SendOutputAck
     | SendCommitted
     | SendResyncRequest
     | SendInvalidated

@@ -68,7 +68,7 @@ def violation(machine: MachineState) -> Problem | None:
         return invariant_violated(f"epochs {machine.pending} wait for their commit in {state} ({step.name})")
     if machine.accepts_epochs and not allowed.accepting:
         return invariant_violated(f"epochs are accepted in {state} ({step.name})")
-    if (machine.session.vouched or machine.session.vm_lost) and (committed is None or machine.pending):
+    if (machine.session.output_acked or machine.session.vm_lost) and (committed is None or machine.pending):
         return invariant_violated(f"output depends on a secondary VM whose base is not the replica's epoch in {state}")
     if state is SecondaryState.ENGINE_LOST and not machine.peer.engine_lost:
         return invariant_violated(f"the engine is present in {state}")

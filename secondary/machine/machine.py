@@ -25,7 +25,7 @@
 | promoting | active | the guest has started | _on_guest_started |
 | active | ended, and back | the guest disappears from this host, or reappears | _on_guest_polled |
 | any before promoting | invalidated | the replica is corrupt, or protection or the guest has ended | _invalidate |
-| any but promoting, active | invalidated | an operator discards the copy, or boots its disks | _on_release |
+| any but promoting, active | invalidated | an operator discards the copy, or boots its disks | _on_eviction |
 | active, ended, failed | waiting | the guest runs elsewhere in a later term | _adopt_term |
 
 After an interrupted failover, the next process starts in `promoting` if the term was stored, and otherwise in
@@ -77,8 +77,8 @@ class SecondaryMachine(MachineState):
     Invariants enforced here (see docs/design/invariants.md):
 
     1. *An ack is a promise.* SendAck is issued only for a complete, verified part with memory reserved for its commit.
-       No guest is started before every acked epoch is committed. *So is a vouch* (COLO): from SendVouch until the next
-       ack, the secondary VM is promoted in place of its base. If it ends, the guest boots from the VM's disks.
+       No guest is started before every acked epoch is committed. *So is an output ack* (COLO): from SendOutputAck until
+       the next ack, the secondary VM is promoted in place of its base. If it ends, the guest boots from the VM's disks.
        Without disks, promoting the base needs an override.
     2. *Complete epochs.* Only an epoch that this process has committed is promoted. (The restorer completes an
        interrupted failover only if the failover record proves that the Xen domain has the last acked epoch.)
@@ -158,9 +158,9 @@ class SecondaryMachine(MachineState):
             case ev.PartComplete():
                 self._on_part_complete(event)
             case ev.OutputMatched(_, base, output_epoch, count):
-                if self.may_vouch and base == self.committed and not self.pending:
-                    self.session.vouched = True
-                    self._emit(ev.SendVouch(base, output_epoch, count))
+                if self.may_ack_output and base == self.committed and not self.pending:
+                    self.session.output_acked = True
+                    self._emit(ev.SendOutputAck(base, output_epoch, count))
             case ev.SecondaryVmEnded(text, has_disks) if self.promotes_vm:
                 self.session.boots = has_disks
                 self._on_vm_lost(problems.secondary_vm_lost(self.committed, text, boots=has_disks))
@@ -219,8 +219,8 @@ class SecondaryMachine(MachineState):
                 self._on_guest_started(domid)
             case ev.GuestPolled() if self.state in PROMOTED:
                 self._on_guest_polled(event)
-            case ev.ReleaseRequested(why) if self.releasable:
-                self._on_release(problems.released(why))
+            case ev.EvictionRequested(why) if self.evictable:
+                self._on_eviction(problems.evicted(why))
             case ev.ExitRequested():
                 self._on_exit_requested(event)
             case ev.HelloDuringExit():
@@ -361,13 +361,13 @@ class SecondaryMachine(MachineState):
             self._emit(ev.SendAck(part.epoch, part.part, part.final))
             if part.final:
                 self.session.acked = part.epoch
-                self.session.supersede_vm()  # this epoch covers all output for which the VM has vouched
+                self.session.supersede_vm()  # this epoch covers all acknowledged output of the VM
                 self.pending.append(part.epoch)
                 self.next_epoch = max(self.next_epoch, part.epoch + 1)
                 self._emit(ev.Commit(part.epoch))
 
     def _on_vm_lost(self, problem: Problem) -> None:
-        self.session.vouched, self.session.vm_lost = False, problem
+        self.session.output_acked, self.session.vm_lost = False, problem
         self._emit(ev.Alarm(problem))
 
     def _awaits_commit(self, epoch: int, *, failed: bool) -> bool:
@@ -497,7 +497,7 @@ class SecondaryMachine(MachineState):
         if event.session == self.session.number:
             self._emit(ev.SendInvalidated())
 
-    def _on_release(self, reason: Problem) -> None:
+    def _on_eviction(self, reason: Problem) -> None:
         """Drop the replica and any incomplete failover. A returning primary has to start a new session."""
         if self.failover.step is not FailoverStep.FENCING:
             self.failover.enter(FailoverStep.NONE)
@@ -641,7 +641,7 @@ class SecondaryMachine(MachineState):
             return
         self._emit(ev.SendEngineLostAck())
         first_report = peer.engine is not EngineStatus.REPORTED_LOST
-        peer.on_engine_reported_lost(event.now_ns, released=event.released)
+        peer.on_engine_reported_lost(event.now_ns, running=event.running)
         reason = problems.engine_lost(event.detail)
         if self.state is SecondaryState.SYNCING:
             self.reason = problems.engine_lost(event.detail, has_replica=False)
@@ -652,7 +652,7 @@ class SecondaryMachine(MachineState):
             self.state in (SecondaryState.PROBING, SecondaryState.FAILED) and not peer.restart_timed_out(event.now_ns)
         ):
             self._clear_failed_fence()
-            if event.released:  # the guest runs, so no fence has stopped it
+            if event.running:  # the guest runs, so no fence has stopped it
                 self.failover.unproven_fence_epoch = None
             self._cancel_failover(SecondaryState.ENGINE_LOST, reason)
         if first_report:

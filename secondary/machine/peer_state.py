@@ -91,14 +91,14 @@ class PeerState:
         if self.competitor is CompetingEngine.WAITING:
             self.competitor = CompetingEngine.REJECTED
 
-    def on_engine_reported_lost(self, now_ns: int, *, released: bool) -> None:
-        """Record the supervisor's report. `released`: the guest runs with its output blocked."""
+    def on_engine_reported_lost(self, now_ns: int, *, running: bool) -> None:
+        """Record the supervisor's report. `running`: the guest runs with its output blocked."""
         if not self.engine_lost:
             self.on_engine_detached(now_ns)
-        if released:
+        if running:
             self._ran_until_ns = now_ns
         self.engine = EngineStatus.REPORTED_LOST
-        self.guest = OldGuestStatus.RUNNING if released else OldGuestStatus.STALLED
+        self.guest = OldGuestStatus.RUNNING if running else OldGuestStatus.STALLED
 
     def on_engine_detached(self, now_ns: int) -> None:
         """Record that the guest exists and has no engine."""

@@ -53,8 +53,8 @@ def guest_ended(how: str) -> Problem:
     return Problem("guest-ended", f"The guest has ended: {how}.")
 
 
-def released(why: str) -> Problem:
-    return Problem("released", f"The replica was released: {sentence(why)}")
+def evicted(why: str) -> Problem:
+    return Problem("evicted", f"The replica was evicted: {sentence(why)}")
 
 
 def superseded(term: int) -> Problem:
@@ -205,7 +205,7 @@ def secondary_vm_lost(epoch: int | None, cause: str, *, boots: bool = False) -> 
     effect = "a failover boots the guest from its disks" if boots else "automatic failover is disabled"
     return Problem(
         "secondary-vm-lost",
-        f"The secondary VM has ended after it had vouched for output: {sentence(cause)} Clients may have received "
+        f"The secondary VM has ended after an output ack: {sentence(cause)} Clients may have received "
         f"output that epoch {epoch} does not include, so {effect} until the next checkpoint.",
     )
 
@@ -284,10 +284,10 @@ ENGINE_NOT_RESTARTED = Problem(
     _CHECK_AGENT,
 )
 CLAIMING = Problem("claiming", "Acknowledgements have stopped. The disks and the claim are being stored.")
-CLAIMED = Problem("claimed", "The claim is stored. The agent's swap in etcd decides the owner.", _CHECK_AGENT)
+CLAIMED = Problem("claimed", "The claim is stored. The record in etcd decides the owner.", _CHECK_AGENT)
 CLAIMED_EARLIER = Problem(
     "claimed",
-    "An earlier process stored a claim, and its memory replica is lost. The agent's swap in etcd decides the owner.",
+    "An earlier process stored a claim, and its memory replica is lost. The record in etcd decides the owner.",
     _CHECK_AGENT,
 )
 PROMOTION_CANCELLED = Problem("promotion-cancelled", "The agent has cancelled the failover. The replica is dropped.")

@@ -32,7 +32,7 @@ class SecondaryState(StrEnum):
     FENCING = "fencing"  # the old guest is being stopped; only a failed fence leads back
     PEER_LOST = "peer-lost"  # in a cluster: the primary is lost, and the agent has not requested a claim yet
     CLAIMING = "claiming"  # in a cluster: acks have stopped; the replica's disks and the claim are being stored
-    CLAIMED = "claimed"  # in a cluster: the claim is stored, and the agent's swap decides
+    CLAIMED = "claimed"  # in a cluster: the claim is stored, and the agent's compare-and-swap decides
     PROMOTING = "promoting"  # the old guest is stopped: the term is stored, then the guest is started here
     ACTIVE = "active"  # the guest runs here, started by this process or an earlier one
     ENDED = "ended"  # the guest was started here and no longer runs here
@@ -96,8 +96,8 @@ class SessionState:
     # The guest has shut down cleanly, and its last writes may not be on the volumes yet. INVALIDATED waits for them.
     disks_unflushed: bool = False
     # COLO. These apply to the secondary VM whose base is `committed`, and end with the next ack or with the replica.
-    vouched: bool = False  # output that only this VM has produced may have been released
-    vm_lost: Problem | None = None  # in place of `vouched`, once the VM has ended
+    output_acked: bool = False  # output that only this VM has produced may have been released
+    vm_lost: Problem | None = None  # in place of `output_acked`, once the VM has ended
     boots: bool = False  # the VM has ended, and a failover boots the guest from the VM's disks
 
     @property
@@ -108,12 +108,12 @@ class SessionState:
     @property
     def copy(self) -> str:
         """What a failover starts the guest from: see ReplicaStatus.copy_to_promote."""
-        return "disks" if self.boots else "secondary-vm" if self.vouched else "checkpoint"
+        return "disks" if self.boots else "secondary-vm" if self.output_acked else "checkpoint"
 
     @property
     def needs_overlay(self) -> bool:
         """Whether a failover has to merge the secondary VM's disk overlay, and must not start the checkpoint."""
-        return self.vouched or self.boots
+        return self.output_acked or self.boots
 
     @property
     def outdated(self) -> Problem | None:
@@ -122,7 +122,7 @@ class SessionState:
 
     def supersede_vm(self) -> None:
         """Record that no released output depends on the secondary VM any more."""
-        self.vouched, self.vm_lost, self.boots = False, None, False
+        self.output_acked, self.vm_lost, self.boots = False, None, False
 
     def clear_replica(self) -> None:
         self.committed = None
@@ -221,9 +221,9 @@ class MachineState:
         return tuple(each for each in (self.suspect, self.session.outdated) if each)
 
     @property
-    def may_vouch(self) -> bool:
-        """Whether a secondary VM may vouch. A vouch is a promise like an ack, so it stops wherever acks do, and as soon
-        as a failover is considered.
+    def may_ack_output(self) -> bool:
+        """Whether an output ack may be sent. It is a promise like an epoch's ack, so it stops wherever acks do, and as
+        soon as a failover is considered.
         """
         healthy = self.state is SecondaryState.STANDBY and self.accepts_epochs and not self.suspect
         return healthy and not (self.muted or self.storing_term or self.handover or self.session.vm_lost)
@@ -231,7 +231,7 @@ class MachineState:
     @property
     def promotes_vm(self) -> bool:
         """Whether the copy to promote is the secondary VM. See SessionState.copy."""
-        return self.session.vouched and self.state not in PROMOTED
+        return self.session.output_acked and self.state not in PROMOTED
 
     @property
     def is_promoting_vm(self) -> bool:
@@ -257,7 +257,7 @@ class MachineState:
         return receiving or (self.session.replica_epoch is not None and self.state not in PROMOTED)
 
     @property
-    def releasable(self) -> bool:
+    def evictable(self) -> bool:
         """Whether an operator may discard this copy: no primary uses it, and it is not being started."""
         in_use = self.state in REPLICATING and self.peer.reachable
         return not (in_use or self.storing_term or self.state is SecondaryState.PROMOTING)

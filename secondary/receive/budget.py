@@ -49,7 +49,7 @@ class Budget:
 
 
 class Reservation:
-    """The memory of one part, or of an overlay. Its owner releases it."""
+    """The memory of one part, or of a pre-copy buffer. Its owner releases it."""
 
     def __init__(self, budget: Budget) -> None:
         self.size = 0  # bytes

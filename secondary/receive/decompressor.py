@@ -26,17 +26,17 @@ class Decompressor:
         self._codec = ZstdCodec()
 
     def decompress(
-        self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
+        self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, precopy: Pages | None
     ) -> BytesLike:
         """Return the frame's PAGE_DATA record. Raises DeltaBaseError."""
         if pages.record is None:
             assert pages.payload is not None
-            pages.record = self._record(pages.payload, key, nr_pfns, image, overlay)
+            pages.record = self._record(pages.payload, key, nr_pfns, image, precopy)
             pages.payload = None  # the part's reservation covers only one of the two
         return pages.record
 
     def _record(
-        self, payload: CompressedPayload, key: Digester, nr_pfns: int, image: Pages, overlay: Pages | None
+        self, payload: CompressedPayload, key: Digester, nr_pfns: int, image: Pages, precopy: Pages | None
     ) -> BytesLike:
         try:
             body = self._codec.body(payload)
@@ -45,7 +45,7 @@ class Decompressor:
         record: BytesLike
         if payload.is_delta:
             record = bytearray(payload.length)
-            fault = native.decode_delta(body, record, nr_pfns, image, overlay)
+            fault = native.decode_delta(body, record, nr_pfns, image, precopy)
         else:
             record = body
             fault = native.check_record(record, nr_pfns)

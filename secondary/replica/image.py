@@ -269,8 +269,8 @@ def _write_failed(error: OSError) -> Problem:
 
 
 def apply_part(part: Part, address: int, nr_pfns: int, populated: native.Bitmap) -> None:
-    """Write a part to the image or overlay at `address`: unpopulated pages first, then zero pages, then data. A page
-    that is listed twice therefore ends up with its data.
+    """Write a part to the image or pre-copy buffer at `address`: unpopulated pages first, then zero pages, then data. A
+    page that is listed twice therefore ends up with its data.
     """
     for words in part[UNPOPULATED]:
         native.drop_pages(address, nr_pfns, populated, words)
@@ -303,7 +303,7 @@ def runs(pfns: native.Bitmap) -> Iterator[tuple[int, int]]:
 WORD = 8  # bytes of a pfn word
 
 
-class Overlay:
+class PrecopyBuffer:
     """The pre-copy parts of one epoch, merged in separate memory until that epoch is committed."""
 
     def __init__(self, name: str, nr_pfns: int, budget: Budget) -> None:
@@ -347,12 +347,12 @@ class Overlay:
 
     @property
     def pages(self) -> tuple[int, native.Bitmap]:
-        """The address of pfn 0 in the overlay, and which pages the overlay has."""
+        """The address of pfn 0 in the pre-copy buffer, and which pages it has."""
         return self._memory.address, self._pages
 
     def merge(self, image: int, populated: native.Bitmap) -> None:
-        """Apply the overlay to the image at the address `image`, and to its bitmap `populated`."""
-        # Drop first: a page that was repopulated later is in the overlay.
+        """Apply the pre-copy buffer to the image at the address `image`, and to its bitmap `populated`."""
+        # Drop first: a page that was repopulated later is in the pre-copy buffer.
         for words in self._unpopulated:
             native.drop_pages(image, self._nr_pfns, populated, words)
         native.merge(image, self._memory.address, self._nr_pfns, self._pages, populated)

@@ -24,7 +24,7 @@ from checkpointd.secondary.receive.content import (
 )
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.secondary.replica.digests import audit
-from checkpointd.secondary.replica.image import Image, NoSpaceError, Overlay, apply_part, words_with_memory
+from checkpointd.secondary.replica.image import Image, NoSpaceError, PrecopyBuffer, apply_part, words_with_memory
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.wire.frames import BytesLike, Digester
@@ -44,7 +44,7 @@ class Replica(Image):
     """The last committed epoch of one guest: its memory, registers and devices.
 
     Invariant 2: in state COMPLETE the image is exactly one committed epoch. Only commit() changes such an image, and
-    the state is TORN meanwhile. Pre-copy parts go to an overlay until then. Before the first commit, they go directly
+    the state is TORN meanwhile. Pre-copy parts are buffered until then. Before the first commit, they go directly
     to the image.
 
     Invariant 1: admit() reserves every byte that commit() writes, so that the commit cannot fail.
@@ -55,7 +55,7 @@ class Replica(Image):
     """
 
     def __init__(self, uuid: str, nr_pfns: int, budget: Budget, *, directory: Path | None = None) -> None:
-        """`budget` is charged for the overlay. Raises NoSpaceError."""
+        """`budget` is charged for the pre-copy buffer. Raises NoSpaceError."""
         super().__init__(uuid, nr_pfns, directory)
         self.state = ReplicaState.SYNCING
         self.epoch: int | None = None  # the committed epoch, if any
@@ -65,7 +65,7 @@ class Replica(Image):
         self.changed: native.Bitmap | None = None  # pages that commits have changed; None: not tracked
         self._budget = budget
         self._decompressor = Decompressor()
-        self._overlay: Overlay | None = None
+        self._precopy: PrecopyBuffer | None = None
         self._current_epoch = 0  # the epoch whose parts were admitted last
 
     def adopt(self, epoch: int, context: bytes, devices: bytes, populated: bytes) -> None:
@@ -116,20 +116,20 @@ class Replica(Image):
         if self.state is ReplicaState.SYNCING:
             apply_part(part, self.address, self.nr_pfns, self.populated)
             return
-        if self._overlay is None:
+        if self._precopy is None:
             try:
-                self._overlay = Overlay(self._uuid, self.nr_pfns, self._budget)
+                self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._budget)
             except (OSError, MemoryError) as error:
                 raise NoSpaceError(
                     f"There is no space for pre-copy parts beside the replica: {error}. Free memory on the secondary."
                 ) from error
-        self._overlay.take(part)
+        self._precopy.take(part)
 
     def commit(
         self, part: Part, key: PageDigester, commit_disks: Callable[[], None] = lambda: None
     ) -> tuple[int, tuple[int, ...]]:
-        """Apply the overlay and the admitted final part to the image. `commit_disks` is called under the same `lock`,
-        so that a secondary VM never starts from memory and disks of different epochs.
+        """Apply the pre-copy buffer and the admitted final part to the image. `commit_disks` is called under the same
+        `lock`, so that a secondary VM never starts from memory and disks of different epochs.
 
         Returns the number of pages audited and the pfns that differ. Raises StateError, and changes nothing, if a part
         of another epoch was admitted since.
@@ -141,8 +141,8 @@ class Replica(Image):
             )
         with self.lock:
             self.state = ReplicaState.TORN
-            if self._overlay:
-                self._overlay.merge(self.address, self.populated)
+            if self._precopy:
+                self._precopy.merge(self.address, self.populated)
             failpoints.point("secondary.mid-commit")
             apply_part(part, self.address, self.nr_pfns, self.populated)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
@@ -150,43 +150,43 @@ class Replica(Image):
             self._mark_changed(part)
             self.state = ReplicaState.COMPLETE
             commit_disks()
-        self.discard_overlay()
+        self.discard_precopy()
         return audit(part[AUDIT], self.address, self.populated, key)
 
     def invalidate_epoch(self) -> None:
-        """Invalidate the committed epoch. Its pages and the overlay become the base of the current sync."""
+        """Invalidate the committed epoch. Its pages and the pre-copy buffer become the base of the current sync."""
         self.state = ReplicaState.SYNCING
         self.epoch = None
         self.context = self.devices = b""
-        if self._overlay:
-            self._overlay.merge(self.address, self.populated)
-            self.discard_overlay()
+        if self._precopy:
+            self._precopy.merge(self.address, self.populated)
+            self.discard_precopy()
 
-    def discard_overlay(self) -> None:
+    def discard_precopy(self) -> None:
         """Discard the pre-copy parts of the current epoch."""
-        if self._overlay:
-            self._overlay.close()
-            self._overlay = None
+        if self._precopy:
+            self._precopy.close()
+            self._precopy = None
 
     def close(self, *, remove: bool = False) -> None:
-        self.discard_overlay()
+        self.discard_precopy()
         super().close(remove=remove)
 
     def _begin_epoch(self, epoch: int) -> None:
         """Discard the pre-copy parts of an aborted epoch, if this one is new."""
         if epoch != self._current_epoch:
-            self.discard_overlay()
+            self.discard_precopy()
             self._current_epoch = epoch
 
     def _decompress(self, pages: CompressedPages, key: Digester) -> BytesLike:
-        overlay = self._overlay.pages if self._overlay else None
-        return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), overlay)
+        precopy = self._precopy.pages if self._precopy else None
+        return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), precopy)
 
     def _mark_changed(self, part: Part) -> None:
         if self.changed is None:
             return
-        if self._overlay:
-            self._overlay.add_to(self.changed)
+        if self._precopy:
+            self._precopy.add_to(self.changed)
         for words in (*words_with_memory(part), *part[UNPOPULATED]):
             native.mark(self.changed, words)
 

@@ -40,7 +40,7 @@ REAL_GUESTS = 12  # per host, as owner and as standby: its share of the simulate
 IDLE = {Size.SMALL: 0.1, Size.FULL: 20.0}  # s; ten polls
 SETTLE = 300.0  # s for all guests to become protected
 CPU, MEMORY, DECIDED = Goal(1), Goal(60), Goal(2)  # per cent of a core, MiB, s
-CHECK = 0.05  # s between two reads of etcd, and so how exactly the last swap is timed
+CHECK = 0.05  # s between two reads of etcd, and so how exactly the last compare-and-swap is timed
 
 _AGENT = """
 import sys
@@ -91,9 +91,11 @@ def _simulated(directory: Path, size: Size) -> Iterator[Measurement]:
         for number in range(losses):
             agents[number].kill()
             lost.write_text(" ".join(host.id for host in hosts[: number + 1]))
-            taken.append(_time_swaps(store, hosts[number], run_dirs))
+            taken.append(_time_record_changes(store, hosts[number], run_dirs))
             until(lambda: _protected(run_dirs) == guests, "protection of all guests", SETTLE)
-        yield Measurement(f"{what}: from a host's timeout to its last swap", "s", Spread.of(taken), goal=DECIDED)
+        yield Measurement(
+            f"{what}: from a host's timeout to its last compare-and-swap", "s", Spread.of(taken), goal=DECIDED
+        )
 
 
 def _new_host(directory: Path) -> Host:
@@ -101,7 +103,7 @@ def _new_host(directory: Path) -> Host:
     return Host(name=directory.name, key=key, address="127.0.0.1", agent_port=free_port(), control_port=1, bulk_port=1)
 
 
-def _time_swaps(store: ClusterStore, lost: Host, run_dirs: Sequence[Path]) -> float:
+def _time_record_changes(store: ClusterStore, lost: Host, run_dirs: Sequence[Path]) -> float:
     """Wake the agents as their daemons would. Return the seconds until no record names the lost host."""
     started = time.monotonic()
     for run_dir in run_dirs:

@@ -91,12 +91,12 @@ class Cluster:
     beta: Member
     record: ClusterRecord  # as in etcd
 
-    def swap(self, owner: Member, standby: Member | None, cause: Cause) -> ClusterRecord:
+    def compare_and_swap(self, owner: Member, standby: Member | None, cause: Cause) -> ClusterRecord:
         self.record = self.record.next(owner.id, standby.id if standby else None, cause)
         return self.record
 
     def protect(self, owner: Member, standby: Member) -> Daemon:
-        owner.adopt(self.swap(owner, standby, Cause.STANDBY), standby)
+        owner.adopt(self.compare_and_swap(owner, standby, Cause.STANDBY), standby)
         standby.adopt(self.record, owner)
         engine = owner.start_engine()
         engine.state("protected")
@@ -131,7 +131,7 @@ def test_guest_moves_there_and_back_and_there_without_restart_of_secondaries(clu
         beta.await_replica("claimed")
         assert wake_ups.recv(1, socket.MSG_DONTWAIT) == b""
     assert beta.has("one"), "the disks are synced before the claim is shown"
-    beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+    beta.promote(cluster.compare_and_swap(beta, None, Cause.FAILOVER))
     beta.await_replica("active")
     assert beta.read() == "one"
     with pytest.raises(OwnershipError, match="may have run"):
@@ -143,7 +143,7 @@ def test_guest_moves_there_and_back_and_there_without_restart_of_secondaries(clu
         old.command("primary", "switchover")
         new.await_replica("claimed")
         assert new.replica()["handover"]
-        new.promote(cluster.swap(new, None, Cause.SWITCHOVER))
+        new.promote(cluster.compare_and_swap(new, None, Cause.SWITCHOVER))
         new.await_replica("active")
         assert new.read() == value
         old.adopt(cluster.record, new)
@@ -172,7 +172,7 @@ def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_bra
     engine = alpha.start_engine()
     until(lambda: beta.status("secondary")["dropped"].get("HELLO"), "an ignored HELLO", PATIENCE)
     clock_of(engine).expire(lambda: alpha.status("primary").get("peer_lost"), "the timeout of the standby")
-    beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+    beta.promote(cluster.compare_and_swap(beta, None, Cause.FAILOVER))
     beta.await_replica("failed")
     alpha.adopt(cluster.record, beta)
     alpha.detach(engine)
@@ -182,7 +182,7 @@ def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_bra
     assert beta.replica()["state"] == "invalidated"
     assert beta.record.never_ran
     assert not permits.is_permitted(beta.records, beta.run_dir, beta.record)
-    alpha.adopt(cluster.swap(alpha, None, Cause.RELINQUISH))
+    alpha.adopt(cluster.compare_and_swap(alpha, None, Cause.RELINQUISH))
     alpha.hypervisor.unblock_output(alpha.hypervisor.find(uuid=UUID))
     alpha.write("two")
     cluster.protect(alpha, beta)
@@ -220,7 +220,7 @@ def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cl
     beta.claim(2)
     recovered("ClaimStored", "claimed")
     with pytest.raises(DaemonError, match="may be the only copy"):
-        beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+        beta.promote(cluster.compare_and_swap(beta, None, Cause.FAILOVER))
     recovered("GuestStarted", "active")
     assert beta.read() == "one"
 
@@ -237,7 +237,7 @@ def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None
     alpha.detach(engine)
     beta.claim(2)
     beta.await_replica("claimed")
-    beta.promote(cluster.swap(beta, None, Cause.FAILOVER))
+    beta.promote(cluster.compare_and_swap(beta, None, Cause.FAILOVER))
 
     def cancelled() -> bool:
         try:
@@ -246,7 +246,7 @@ def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None
             return False
 
     until(cancelled, "the cancellation", PATIENCE)
-    alpha.adopt(cluster.swap(alpha, None, Cause.RELINQUISH))
+    alpha.adopt(cluster.compare_and_swap(alpha, None, Cause.RELINQUISH))
     alpha.hypervisor.unblock_output(alpha.hypervisor.find(uuid=UUID))
     alpha.write("two")
     cluster.protect(alpha, beta)
@@ -278,7 +278,7 @@ def test_guest_reboots_without_agent_but_not_after_reboot_of_host(cluster: Clust
     assert refused.wait() == OwnershipError.exit_code
     assert "may have failed over while this host was down" in refused.log.read_text()
 
-    alpha.adopt(cluster.swap(alpha, None, Cause.BOOT))
+    alpha.adopt(cluster.compare_and_swap(alpha, None, Cause.BOOT))
     alpha.boot()
     assert alpha.read() == "one"
 
@@ -307,13 +307,13 @@ def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluste
     alpha.claim(5)
     alpha.await_replica("claimed")
     with pytest.raises(DaemonError):
-        alpha.promote(cluster.swap(alpha, None, Cause.FAILOVER))
+        alpha.promote(cluster.compare_and_swap(alpha, None, Cause.FAILOVER))
     secondary.wait()
     alpha.run_secondary()
     alpha.promote(cluster.record)
     alpha.await_replica("failed")
     alpha.command("secondary", "cancel_promotion", guest=UUID)
-    alpha.adopt(cluster.swap(alpha, None, Cause.BOOT))
+    alpha.adopt(cluster.compare_and_swap(alpha, None, Cause.BOOT))
     alpha.command("secondary", "drop_replica", guest=UUID, term=cluster.record.term)
     alpha.boot()
     assert alpha.read() == "two"

@@ -146,8 +146,8 @@ def test_frequent_divergences_cause_a_fallback_to_remus(
 PLANS = [steady("secondary-vm.restored", MACHINE, 38)]
 SLOW_PLANS = [
     steady("primary.diverged", ENGINE, 38),  # the VM stays the copy to promote across a lost engine
-    steady("secondary.after-vouch", VM_ONLY, 38),
-    steady("secondary.after-vouch", VM_AND_MACHINE, 38),
+    steady("secondary.after-output-ack", VM_ONLY, 38),
+    steady("secondary.after-output-ack", VM_AND_MACHINE, 38),
     during_failover("disk.merge-committed", GUEST, SECONDARY_ONLY, 38),
     during_failover("secondary.after-fence", MACHINE, VM_ONLY, 38),
 ]
@@ -166,10 +166,10 @@ def test_kill_in_colo_mode_violates_no_guarantee(plan: Plan, short_tmp_path: Pat
 
 
 @planted_or_not
-def test_vouch_across_a_checkpoint_is_detected(
+def test_output_ack_across_a_checkpoint_is_detected(
     start: Callable[..., Colo], planted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old VM vouches for a write after a checkpoint, which is then acknowledged and promoted without that write."""
+    """The old VM matches a write after a checkpoint, which is then acknowledged and promoted without that write."""
     colo = start()
     on_checkpoint = Comparator._checkpoint
 
@@ -179,7 +179,7 @@ def test_vouch_across_a_checkpoint_is_detected(
 
     if planted:
         monkeypatch.setattr(Comparator, "_checkpoint", continuing)
-        monkeypatch.setattr(WaitingFrames, "vouched", lambda *_: True)  # the primary checks the same rule
+        monkeypatch.setattr(WaitingFrames, "output_acked", lambda *_: True)  # the primary checks the same rule
     colo.engine.gate.hold(lambda _: True)
     epoch = colo.checkpoint()
     if planted:

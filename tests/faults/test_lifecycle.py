@@ -469,7 +469,7 @@ def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair)
     secondary.drop_control_messages()
     secondary.expire(guest, "failed")  # there is no fence
     secondary.service.stop()
-    secondary.service.release(guest.info.uuid, "discarded", replica=True)
+    secondary.service.evict(guest.info.uuid, "discarded", replica=True)
     secondary.thread.join()
 
 

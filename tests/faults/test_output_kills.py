@@ -201,7 +201,7 @@ def test_output_stays_blocked_until_secondary_invalidates_replica(rig: Rig, scen
 
 def released(rig: Rig) -> bool:
     """Return whether the supervisor has reported the guest as recovered. By then it has unplugged what it may."""
-    return any(message.guest is GuestCondition.RELEASED for message in received(rig, EngineLost))
+    return any(message.guest is GuestCondition.RUNNING for message in received(rig, EngineLost))
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""`checkpointd disk freeze` and `resize`, and growing an embedded guest's disk, with real daemon processes."""
+"""`checkpointd disk quiesce` and `resize`, and growing an embedded guest's disk, with real daemon processes."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield Site(rig)
 
 
-def test_freeze_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp_path: Path) -> None:
+def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp_path: Path) -> None:
     volume, snapshot = site.volume("secondary"), tmp_path / "snapshot"
     assert (
         site.disk(
-            "freeze",
+            "quiesce",
             "--timeout",
             "300",
             "--",
@@ -70,9 +70,9 @@ def test_freeze_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp_
         )
         == 0
     )
-    assert site.disk("freeze", "--timeout", "300", "--", "sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
+    assert site.disk("quiesce", "--timeout", "300", "--", "sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
     outlasts = f"cp {volume} {snapshot}; while cmp -s {volume} {snapshot}; do sleep 0.05; done"
-    assert site.disk("freeze", "--timeout", "0.1", "--", "sh", "-c", outlasts) == StateError.exit_code
+    assert site.disk("quiesce", "--timeout", "0.1", "--", "sh", "-c", outlasts) == StateError.exit_code
 
 
 @pytest.mark.expiring("cli.disk_online.CAPACITY_TIMEOUT", after=0)

@@ -3,7 +3,7 @@
     python -m tests.fuzz.fuzz_packets [ITERATIONS [SEED]]     seeded mutations, no dependency
     python -m tests.fuzz.fuzz_packets --atheris [LIBFUZZER OPTIONS]
 
-For any frames, nothing may be raised, the comparator must stay within its limits, and it must not vouch for a payload
+For any frames, nothing may be raised, the comparator must stay within its limits, and it must not match a payload
 that the secondary VM has not sent.
 """
 
@@ -83,7 +83,7 @@ def contents(frame: bytes) -> set[tuple[object, object]]:
 
 
 def check(frames: list[bytes], rng: random.Random) -> int:
-    """Use the frames as input and as output of both VMs. Raises if anything misbehaves. Returns the vouched count."""
+    """Use the frames as input and as output of both VMs. Raises if anything misbehaves. Returns the matched count."""
     comparator = Comparator(parse_ethernet, LIMITS)
     inherited = rng.random() < 0.3
     for number, frame in enumerate(frames if inherited else (), 1):
@@ -95,7 +95,7 @@ def check(frames: list[bytes], rng: random.Random) -> int:
     known: set[object] = set()  # what has been released; a retransmission is not compared again
     for now, frame in enumerate(frames):
         comparator.tick(now, 12)
-        before, roles = comparator.vouched, rng.choice(("s", "s", "sp", "sp", "sp", "p", "i"))
+        before, roles = comparator.matched, rng.choice(("s", "s", "sp", "sp", "sp", "p", "i"))
         if "i" in roles:
             comparator.record(MirrorRecord(RecordKind.INPUT, 0, 2, 0, frame))
         if "s" in roles:
@@ -104,32 +104,32 @@ def check(frames: list[bytes], rng: random.Random) -> int:
         if "p" in roles:
             primary.append(frame)
             comparator.record(MirrorRecord(RecordKind.OUTPUT, 0, 2, len(primary), frame))
-        assert before <= comparator.vouched <= len(primary)
-        for released in primary[before : comparator.vouched]:
+        assert before <= comparator.matched <= len(primary)
+        for released in primary[before : comparator.matched]:
             assert parse_ethernet(released) is not None
             new = {(key, value) for key, value in contents(released) if key not in known}
-            assert inherited or new <= produced, "vouched for data that the secondary VM did not send"
+            assert inherited or new <= produced, "matched data that the secondary VM did not send"
             known |= {key for key, _ in new}
         assert comparator._comparison is not None
         assert comparator._comparison._size >= 0
         assert len(comparator._comparison._streams) + len(comparator._comparison._datagrams) <= LIMITS.flows
-    vouched = comparator.vouched
+    matched = comparator.matched
     comparator.stop()
-    return vouched
+    return matched
 
 
 def run(iterations: int, seed: int) -> int:
     """Return the number of frames that matched."""
-    corpus, vouched = samples(), 0
+    corpus, matched = samples(), 0
     for number in range(iterations):
         rng = random.Random(f"{seed}/{number}")
         group = rng.choice(corpus)
         try:
-            vouched += check([mutate(rng.choice(group), rng) for _ in range(rng.randint(1, 24))], rng)
+            matched += check([mutate(rng.choice(group), rng) for _ in range(rng.randint(1, 24))], rng)
         except BaseException as error:
             error.add_note(f"seed {seed}, iteration {number}")
             raise
-    return vouched
+    return matched
 
 
 def main() -> None:
@@ -140,8 +140,8 @@ def main() -> None:
         atheris.Setup(sys.argv, lambda data: check(data.split(b"\xfe\xed"), random.Random(len(data))))
         atheris.Fuzz()
     numbers = [int(text) for text in sys.argv[1:]] + [10_000, 1][len(sys.argv) - 1 :]
-    vouched = run(*numbers[:2])
-    sys.stdout.write(f"{numbers[0]} iterations from seed {numbers[1]}, {vouched} frames matched: nothing found\n")
+    matched = run(*numbers[:2])
+    sys.stdout.write(f"{numbers[0]} iterations from seed {numbers[1]}, {matched} frames matched: nothing found\n")
 
 
 if __name__ == "__main__":

@@ -128,10 +128,10 @@ def test_switchover_without_its_command_completes(world: Cluster, target: int) -
 # -------------------------------------------------------------------- other schedules
 
 
-@pytest.mark.parametrize("swap_delay", [0, 5])
-def test_cut_link_one_swap_wins(world: Cluster, swap_delay: int) -> None:
+@pytest.mark.parametrize("cas_delay", [0, 5])
+def test_cut_link_one_cas_wins(world: Cluster, cas_delay: int) -> None:
     a, b, _ = world.hosts
-    world.etcd.delay = swap_delay
+    world.etcd.delay = cas_delay
     world.network.cut |= world.links(a, b, "replication")
     world.run(6)
     world.etcd.delay = 0
@@ -159,7 +159,7 @@ def test_host_lost_without_quorum_waits_for_quorum(world: Cluster, lost: int) ->
     assert world.settle() is survivor
 
 
-def test_secondary_dies_during_swap_sends_nothing(world: Cluster) -> None:
+def test_secondary_dies_during_cas_sends_nothing(world: Cluster) -> None:
     a, b, _ = world.hosts
     a.kill_agent()
     world.etcd.delay = 10
@@ -173,7 +173,7 @@ def test_secondary_dies_during_swap_sends_nothing(world: Cluster) -> None:
     assert (world.settle(), blocked, causes(world)) == (b, True, [Cause.FAILOVER, Cause.BOOT])
 
 
-def test_owner_reboots_gate_refuses_until_swap(world: Cluster) -> None:
+def test_owner_reboots_gate_refuses_until_cas(world: Cluster) -> None:
     """B's claim is in flight, and B is unreachable, when A reads that it is still the owner."""
     a, b, _ = world.hosts
     world.etcd.delay = 20
@@ -214,7 +214,7 @@ def test_both_hosts_lose_power_standby_never_boots(world: Cluster) -> None:
 
 
 def test_replaced_standby_returns_drops_replica(world: Cluster) -> None:
-    """B even has a claim, and sends its swap."""
+    """B even has a claim, and sends its compare-and-swap."""
     a, b, c = world.hosts
     a.frozen.add("agent")
     world.network.cut |= world.links(a, b, "replication")
@@ -380,11 +380,11 @@ STALE = "^(lost write|two copies|output commit):"
 @pytest.mark.parametrize(
     ("plant", "schedule"),
     [
-        (bugs.forget_claim_at_restart, test_secondary_dies_during_swap_sends_nothing),
+        (bugs.forget_claim_at_restart, test_secondary_dies_during_cas_sends_nothing),
         (bugs.boot_without_querying_the_peer, test_guest_reboots_on_isolated_owner_standby_resumes),
-        (bugs.boot_after_a_read, test_owner_reboots_gate_refuses_until_swap),
+        (bugs.boot_after_a_read, test_owner_reboots_gate_refuses_until_cas),
         (bugs.claim_without_standby_and_term, test_replaced_standby_returns_drops_replica),
-        (bugs.swap_before_the_disk_sync, test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks),
+        (bugs.cas_before_the_disk_sync, test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks),
         (bugs.take_back_after_a_timeout, partial(test_switchover_winner_loses_power_former_owner_waits, has_run=True)),
         (bugs.ignore_a_restore, test_restored_etcd_freezes_and_guest_continues),
     ],

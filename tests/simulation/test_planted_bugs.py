@@ -41,7 +41,7 @@ def search(mode: str) -> None:
         ("cluster", bugs.forget_claim_at_restart, STALE),
         ("cluster", bugs.boot_after_a_read, STALE),
         ("cluster", bugs.claim_without_standby_and_term, STALE),
-        ("cluster", bugs.swap_before_the_disk_sync, STALE),
+        ("cluster", bugs.cas_before_the_disk_sync, STALE),
         ("cluster", bugs.take_back_after_a_timeout, STALE),
     ],
 )

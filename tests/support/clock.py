@@ -59,7 +59,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS": ON_REQUEST_NS,
     "checkpointd.secondary.guest.colo_driver.SWITCHOVER_DELAY_NS": _DAY_NS,
-    "checkpointd.secondary.disk.snapshot_freeze.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of a freeze
+    "checkpointd.secondary.disk.quiesce.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of `disk quiesce`
     "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS": _DAY_NS,
     "checkpointd.secondary.machine.peer_state.MAX_UNREACHABLE_NS": _DAY_NS,

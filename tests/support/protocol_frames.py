@@ -23,8 +23,8 @@ from checkpointd.wire.frames import (
     UNCHANGED_ENTRY,
     Header,
     Kind,
+    OutputAck,
     PartEnd,
-    Vouch,
     pack_message,
     seal,
 )
@@ -127,7 +127,7 @@ def frames(version: int) -> dict[str, list[str]]:
     bulk = [(seal(header, payload, key), payload) for header, payload in bulk]
     bulk += [
         (Header(Kind.MIRROR, SESSION, TERM, sequence=3, flags=1, length=len(_RECORD)), _RECORD),
-        Vouch(12, 9, 4).frame(SESSION, TERM),
+        OutputAck(12, 9, 4).frame(SESSION, TERM),
     ]
     for header, payload in bulk:
         if versions.has_kind(header.kind.name, version):

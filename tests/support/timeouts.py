@@ -62,7 +62,7 @@ LENGTHENED = {
     "primary.main": ("DESTROY_TIMEOUT", "RECREATE_TIMEOUT"),
     "primary.send.sender": ("SEND_TIMEOUT",),
     "secondary.disk.monitor": ("FENCE_TIMEOUT",),
-    "secondary.disk.snapshot_freeze": ("START_TIMEOUT",),
+    "secondary.disk.quiesce": ("START_TIMEOUT",),
     "secondary.guest.fencer": ("PROBE_TIMEOUT",),
     "secondary.guest.monitor": ("CLOSE_TIMEOUT",),
     "secondary.service": ("COMMAND_TIMEOUT", "DROP_TIMEOUT", "RELEASE_TIMEOUT"),

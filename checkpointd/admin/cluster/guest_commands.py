@@ -126,8 +126,8 @@ class Operations:
         if old is None:
             written = store.add_guest(info.uuid, guest) == guest
         else:  # the record first: the agents ignore it while the guest is unmanaged
-            swapped = store.swap(info.uuid, old.record, guest.record) == guest.record
-            written = swapped and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec
+            won = store.compare_and_swap(info.uuid, old.record, guest.record) == guest.record
+            written = won and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec
         self._commit(survey, written, standby)
         self._output.line(f"{info.name} runs on {owner.name}. Standby: {standby.name}.")
         return info.uuid
@@ -195,7 +195,7 @@ class Operations:
                 raise type(result)(f"{result} {UNCHANGED}")
             pair, host, name = codec.decode(PairState, result, lenient=True), survey.state.hosts[id_].name, info.name
             if pair.managed:
-                raise ClusterError(f"{host} is still releasing {name} after `unprotect`. {UNCHANGED} Retry.")
+                raise ClusterError(f"{host} is still removing {name} after `unprotect`. {UNCHANGED} Retry.")
             if id_ == owner.id and pair.obstacle:
                 raise OwnershipError(f"{host}: {pair.obstacle.message} {UNCHANGED} {pair.obstacle.hint}")
             term = max(term, pair.term)
@@ -251,14 +251,16 @@ class Operations:
         if purge:
             self._require_owners_copy(survey, uuid)
         self._update(survey, uuid, replace(spec, desired=Desired.UNMANAGED, move_to=None))
-        for survey in self._surveys(f"{spec.name} is not released yet"):
+        for survey in self._surveys(f"{spec.name} has not left the cluster yet"):
             holders = [host for host in survey.hosts_up if survey.report(host.id, uuid).stored]
             owner = survey.state.hosts.get(survey.state.guests[uuid].record.owner, owner)
             if not holders and owner.id in survey.reports:
                 break
             problem = next((each for host in holders if (each := survey.report(host.id, uuid).problem)), None)
             if self._has_lasted(uuid, bool(problem) or owner.id not in survey.reports):
-                raise ClusterError(f"{spec.name} is not released yet. {problem or f'{owner.name} is unreachable.'}")
+                raise ClusterError(
+                    f"{spec.name} has not left the cluster yet. {problem or f'{owner.name} is unreachable.'}"
+                )
             self._output.progress(f"Waiting for {', '.join(host.name for host in holders or [owner])}.")
         running = survey.report(owner.id, uuid).domain is not DomainState.ABSENT
         self._output.line(f"{spec.name} {'keeps running' if running else 'stays'} on {owner.name}, unprotected.")

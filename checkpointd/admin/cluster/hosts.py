@@ -1,7 +1,7 @@
 """Adds hosts to a cluster and removes them: `cluster join`, `cluster leave` and `cluster remove`.
 
-Each change is one transaction, conditional on all that was checked. A swap is conditional on the hosts that it names
-(store.py), so a removed host can become neither an owner nor a standby.
+Each change is one transaction, conditional on all that was checked. A compare-and-swap is conditional on the hosts that
+it names (store.py), so a removed host can become neither an owner nor a standby.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
                 _install(replace(earlier, endpoints=request.endpoints), files)
                 return (
                     "This etcd was restored or rebuilt, so only its URLs and certificates were stored. Do the same on "
-                    "the other hosts, then run `checkpointd cluster recover` on one."
+                    "the other hosts, then run `checkpointd cluster rebuild` on one."
                 )
             if snapshot.values and (problem := store.restore_problem(snapshot, snapshot.cluster_id)):
                 raise EtcdError(problem)

@@ -1,8 +1,8 @@
 """`failover --force` and `standalone --force` for a guest of the cluster.
 
 Both make this host the owner, by the pair's procedures (admin/ownership_commands.py). Those store a FORCED record
-here. If etcd can be changed, the record is swapped in at once. Otherwise the guest runs unprotected, and its owner
-cannot change, until `cluster recover`.
+here. If etcd can be changed, the record is written there at once. Otherwise the guest runs unprotected, and its owner
+cannot change, until `cluster rebuild`.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _force(membership: Membership, guest: StoredGuest, run_dir: Path, *, failove
         if stored is None and current is None:
             raise ClusterError(
                 f"This host has no record of its role for {guest.quoted}, so an override needs etcd. Nothing was "
-                f"changed. {obstacle or 'Run `checkpointd cluster recover`.'}"
+                f"changed. {obstacle or 'Run `checkpointd cluster rebuild`.'}"
             )
         others = [host for host in state.hosts.values() if host.id != membership.host]
         reports = rpc.fetch_reports(client.rpc, others, rpc.TIMEOUT * client.factor)
@@ -112,7 +112,7 @@ def _force(membership: Membership, guest: StoredGuest, run_dir: Path, *, failove
         "It is protected again once a standby is available"
         if published
         else "etcd does not have this change, so the guest stays unprotected. When etcd is available, run `checkpointd "
-        "cluster recover`, and keep the other host off until then"
+        "cluster rebuild`, and keep the other host off until then"
     )
     return report
 
@@ -150,11 +150,11 @@ def _await_override(before: StoredGuest, host: HostId) -> ClusterRecord:
 
 
 def _publish(cluster: ClusterStore, uuid: str, current: ClusterRecord, forced: ClusterRecord) -> bool:
-    """Swap the override in. Return False if another host has become the owner meanwhile."""
+    """Write the override to etcd. Return False if another host has become the owner meanwhile."""
     while True:
         # If possible, in the stored term: adopting a later one would cancel a promotion that is in progress.
         new = forced if forced.term > current.term else replace(forced, term=current.term + OVERRIDE_TERM_STEP)
-        found = cluster.swap(uuid, current, new, unfreeze=True)
+        found = cluster.compare_and_swap(uuid, current, new, unfreeze=True)
         if found.owner != forced.owner or found.term >= new.term:
             return found.owner == forced.owner
-        current = found  # an earlier swap of this host's agent was applied
+        current = found  # an earlier compare-and-swap of this host's agent was applied

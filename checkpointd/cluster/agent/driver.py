@@ -493,10 +493,10 @@ class Agent(Closing):
     def _execute(self, action: a.Action) -> Problem | None:
         """Execute an action, in its own thread. Raises CheckpointdError."""
         match action:
-            case a.Swap(uuid, old, new):
+            case a.CompareAndSwap(uuid, old, new):
                 with self._metrics.etcd_request():
-                    record = self._store.swap(uuid, old, new)
-                self._post(self._on_swapped, action, record)
+                    record = self._store.compare_and_swap(uuid, old, new)
+                self._post(self._on_cas_result, action, record)
             case a.UpdateSpec(uuid, old_spec, new_spec):
                 with self._metrics.etcd_request():
                     spec = self._store.update_spec(uuid, old_spec, new_spec)
@@ -511,11 +511,11 @@ class Agent(Closing):
                 return self._local.execute(action)
         return None
 
-    def _on_swapped(self, swap: a.Swap, found: ClusterRecord) -> None:
-        self._cache.swapped(swap, found, self._tick())
-        self._metrics.swap(swap.new.cause, "won" if found == swap.new else "lost")
-        if found != swap.new:
-            self._events.swap_lost(self._cache.state, swap.uuid, found)
+    def _on_cas_result(self, cas: a.CompareAndSwap, found: ClusterRecord) -> None:
+        self._cache.record_updated(cas, found, self._tick())
+        self._metrics.compare_and_swap(cas.new.cause, "won" if found == cas.new else "lost")
+        if found != cas.new:
+            self._events.cas_lost(self._cache.state, cas.uuid, found)
 
     def _on_completed(self, action: a.Action, problem: Problem | None) -> None:
         if self._running.get(action.uuid) is not action:
@@ -527,9 +527,9 @@ class Agent(Closing):
         if problem:
             self._events.action_failed(self._cache.state, action, problem)
             self._metrics.action_failed(type(action).__name__)
-            if isinstance(action, a.Swap):
-                self._metrics.swap(action.new.cause, "failed")
-        if isinstance(action, a.Swap | a.UpdateSpec | a.Freeze):
+            if isinstance(action, a.CompareAndSwap):
+                self._metrics.compare_and_swap(action.new.cause, "failed")
+        if isinstance(action, a.CompareAndSwap | a.UpdateSpec | a.Freeze):
             self._etcd.wake()  # a write that has failed may have been applied
             if not problem:
                 self._notify(self._peers if isinstance(action, a.Freeze) else self._concerned(action.uuid))

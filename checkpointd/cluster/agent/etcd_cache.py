@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from checkpointd.cluster.machine.actions import Swap, UpdateSpec
+from checkpointd.cluster.machine.actions import CompareAndSwap, UpdateSpec
 from checkpointd.cluster.schema import ClusterState, GuestSpec
 from checkpointd.ha.cluster_record import ClusterRecord
 
@@ -18,7 +18,7 @@ class EtcdCache:
 
     def __init__(self, state: ClusterState) -> None:
         self.state = state
-        self._writes: list[tuple[int, Swap | UpdateSpec]] = []  # results that the next read may predate
+        self._writes: list[tuple[int, CompareAndSwap | UpdateSpec]] = []  # results that the next read may predate
 
     def read(self, state: ClusterState, began: int) -> None:
         """Take the result of a read."""
@@ -27,21 +27,21 @@ class EtcdCache:
         for _, write in self._writes:
             self._apply(write)
 
-    def swapped(self, swap: Swap, found: ClusterRecord, ended: int) -> None:
-        """Take the record that was in etcd after a swap, whether that has won or lost."""
-        self._add(replace(swap, new=found), ended)
+    def record_updated(self, cas: CompareAndSwap, found: ClusterRecord, ended: int) -> None:
+        """Take the record that was in etcd after a compare-and-swap, whether that has won or lost."""
+        self._add(replace(cas, new=found), ended)
 
     def updated(self, update: UpdateSpec, found: GuestSpec, ended: int) -> None:
         """Take the spec that was in etcd after an update."""
         self._add(replace(update, new=found), ended)
 
-    def _add(self, write: Swap | UpdateSpec, ended: int) -> None:
+    def _add(self, write: CompareAndSwap | UpdateSpec, ended: int) -> None:
         self._writes.append((ended, write))
         self._apply(write)
 
-    def _apply(self, write: Swap | UpdateSpec) -> None:
+    def _apply(self, write: CompareAndSwap | UpdateSpec) -> None:
         guest = self.state.guests.get(write.uuid)
-        if guest and isinstance(write, Swap) and write.new.term > guest.record.term:
+        if guest and isinstance(write, CompareAndSwap) and write.new.term > guest.record.term:
             guest = replace(guest, record=write.new)
         elif guest and isinstance(write, UpdateSpec) and guest.spec == write.old:
             guest = replace(guest, spec=write.new)

@@ -24,7 +24,7 @@ def _roles(state: ClusterState, record: ClusterRecord) -> str:
 def describe_action(state: ClusterState, action: a.Action) -> str:
     """Return what an action does, to follow the guest's name."""
     match action:
-        case a.Swap(new=new):
+        case a.CompareAndSwap(new=new):
             text = f"proposing {_roles(state, new)}"
         case a.UpdateSpec(old=old, new=new):
             text = "updating its spec in etcd" if old.desired is new.desired else f"marking it as {new.desired} in etcd"
@@ -121,7 +121,7 @@ class EventLog:
             name = _guest_name(state, action.uuid)
             log.warning("%s: %s has failed. %s", name, describe_action(state, action), problem)
 
-    def swap_lost(self, state: ClusterState, uuid: str, found: ClusterRecord) -> None:
+    def cas_lost(self, state: ClusterState, uuid: str, found: ClusterRecord) -> None:
         log.warning("%s: the proposal has lost. etcd has %s.", _guest_name(state, uuid), _roles(state, found))
 
     def problem(self, state: ClusterState, uuid: str, problem: Problem | None) -> None:

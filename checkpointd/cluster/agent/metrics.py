@@ -50,8 +50,8 @@ class AgentMetrics(Metrics):
         self._requests = self._seconds(
             "cluster_etcd_request", "Duration of this agent's requests to etcd, including failed ones.", ETCD_SECONDS
         )
-        self._swaps = self._counter(
-            "cluster_swaps",
+        self._record_changes = self._counter(
+            "cluster_record_changes",
             "Attempts of this agent to change a guest's record in etcd. The result is won, lost or failed.",
             "cause",
             "result",
@@ -66,7 +66,7 @@ class AgentMetrics(Metrics):
         self._summary, self._members = summary, members
         for cause in Cause:
             for result in ("won", "lost", "failed"):
-                self._swaps.labels(cause.value, result)
+                self._record_changes.labels(cause.value, result)
 
     def answered(self, daemons: dict[tuple[str, str], bool]) -> None:
         """Record which daemons, by role and id, responded to the last query."""
@@ -76,8 +76,8 @@ class AgentMetrics(Metrics):
         """Return a context that measures one request."""
         return self._requests.time()
 
-    def swap(self, cause: Cause, result: Literal["won", "lost", "failed"]) -> None:
-        self._swaps.labels(cause.value, result).inc()
+    def compare_and_swap(self, cause: Cause, result: Literal["won", "lost", "failed"]) -> None:
+        self._record_changes.labels(cause.value, result).inc()
 
     def action_failed(self, action: str) -> None:
         self._failures.labels(action).inc()
@@ -125,7 +125,7 @@ class AgentMetrics(Metrics):
         )
         yield _gauges(
             "cluster_frozen",
-            "1 if no ownership may change until `checkpointd cluster recover`.",
+            "1 if no ownership may change until `checkpointd cluster rebuild`.",
             [],
             [([], summary.frozen is not None)] if summary else [],
         )

@@ -361,8 +361,8 @@ class LocalHost:
     # ------------------------------------------------------------ actions
 
     def execute(self, action: a.Action) -> Problem | None:
-        """Execute any action but Swap, UpdateSpec, Freeze and PrepareStandby. Returns why it has failed. May block for
-        minutes.
+        """Execute any action but CompareAndSwap, UpdateSpec, Freeze and PrepareStandby. Returns why it has failed. May
+        block for minutes.
         """
         try:
             self._execute(action)
@@ -420,7 +420,7 @@ class LocalHost:
             case a.DestroyGuest():
                 self.hypervisor.remove(uuid)
                 self._hold_file(uuid).unlink(missing_ok=True)
-            case a.Swap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():
+            case a.CompareAndSwap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():
                 raise TypeError(f"{type(action).__name__} is not a local action")
 
     def _begin_term(self, uuid: str, record: ClusterRecord) -> None:
@@ -615,7 +615,7 @@ class LocalHost:
                 "when `checkpointd status` no longer shows that."
             )
         if record.replicas and self._daemon(SECONDARY):
-            self._command("release", uuid, reason="The operator has purged the replica.", replica=False)
+            self._command("evict", uuid, reason="The operator has purged the replica.", replica=False)
         with self._preparing:
             return volumes.purge(self.records, uuid)
 

@@ -36,9 +36,10 @@ class View:
 
 
 @dataclass(frozen=True, slots=True)
-class Swap:
+class CompareAndSwap:
     """Replace the guest's record if it equals `old` and the cluster is not frozen. The outcome is the record in a later
-    View. A swap that has failed with a Problem may still be applied, so only another record proves that it has lost.
+    View. A compare-and-swap that has failed with a Problem may still be applied, so only another record proves that it
+    has lost.
     """
 
     uuid: str
@@ -57,7 +58,7 @@ class UpdateSpec:
 
 @dataclass(frozen=True, slots=True)
 class Freeze:
-    """Forbid all swaps in the cluster, because this guest's record shows that etcd was restored."""
+    """Forbid all changes of records in the cluster, because this guest's record shows that etcd was restored."""
 
     uuid: str
     reason: Problem
@@ -68,7 +69,7 @@ class Freeze:
 
 @dataclass(frozen=True, slots=True)
 class StoreIntent:
-    """As the owner: store that a swap to `term` may be sent."""
+    """As the owner: store that a compare-and-swap to `term` may be sent."""
 
     uuid: str
     term: int
@@ -211,7 +212,7 @@ class DestroyGuest:
 
 
 Action: TypeAlias = (
-    Swap
+    CompareAndSwap
     | UpdateSpec
     | Freeze
     | StoreIntent

@@ -21,7 +21,7 @@ NOT_A_MEMBER: Final = Problem(
 PEER_AHEAD: Final = Problem(
     "peer-ahead",
     "Another host has a later record of the guest than etcd has returned, so its owner and standby are not changed.",
-    "If this persists, run `checkpointd cluster recover`.",
+    "If this persists, run `checkpointd cluster rebuild`.",
 )
 AWAITING_FAILOVER: Final = Problem(
     "awaiting-failover", "The guest does not run on its owner. It is not booted yet, because its standby may resume it."
@@ -44,7 +44,7 @@ def etcd_restored(name: str, adopted: ClusterRecord, found: ClusterRecord | None
         "etcd-restored",
         f"etcd has {what} for {name}, which has already reached term {adopted.term}. etcd was probably restored from a "
         "backup. Running guests continue, and no failover is possible.",
-        "Run `checkpointd cluster recover`.",
+        "Run `checkpointd cluster rebuild`.",
     )
 
 
@@ -52,7 +52,7 @@ def forced(name: str) -> Problem:
     return Problem(
         "forced",
         f"An operator has forced {name} to run on this host without etcd. It stays unprotected.",
-        "When etcd is available, run `checkpointd cluster recover`.",
+        "When etcd is available, run `checkpointd cluster rebuild`.",
     )
 
 

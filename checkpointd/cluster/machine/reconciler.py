@@ -4,7 +4,7 @@ Each step starts again from the guest's spec, its record and the hosts' reports,
 missing. Only timers and back-offs are kept in memory, and safety depends on none of them (docs/design/cluster.md):
 
 1. The owner unblocks output, resumes a domain or boots only in a term without a standby, which it has *adopted*.
-2. The standby swaps only with a stored claim, and only from the record that it has adopted.
+2. The standby changes the record only with a stored claim, and only from the record that it has adopted.
 3. A host adopts a record that makes it the owner only if its own stored state accounts for that record.
 4. A former owner destroys its domain only when the new owner can no longer relinquish the guest.
 """
@@ -42,7 +42,7 @@ BACKOFF_FIRST: Final = 2 * SECOND  # before a standby or a switchover is tried a
 BACKOFF_MAX: Final = 30 * SECOND
 FAILURE_MEMORY: Final = 60 * SECOND  # a failure is reported, and lengthens the next back-off, for this long
 
-_URGENT: Final = (a.Swap, a.Claim, a.Promote, a.Adopt, a.StopEngine, a.UnblockOutput, a.ResumeGuest)
+_URGENT: Final = (a.CompareAndSwap, a.Claim, a.Promote, a.Adopt, a.StopEngine, a.UnblockOutput, a.ResumeGuest)
 _SWITCHING: Final = (EngineState.HANDED_OVER, EngineState.UNRESPONSIVE)
 _BY_OPERATOR: Final = (Cause.PROTECT, Cause.FORCED)
 _PROMOTIONS: Final = (Cause.FAILOVER, Cause.SWITCHOVER)
@@ -74,7 +74,7 @@ class _TermMemory:
     term: int = 0
     timers: dict[str, int] = field(default_factory=dict)  # since when each condition has held
     retries: dict[type[a.Action], tuple[a.Action, _Backoff]] = field(default_factory=dict)  # the last of each type
-    releasing: bool = False  # the standby has failed, and that has been counted
+    standby_failed: bool = False  # the standby has failed, and that has been counted
     engine_starts: int = 0
     engine_spec: GuestSpec | None = None  # with which the engine was started
     promotion_cancelled: bool = False
@@ -304,14 +304,14 @@ class _GuestStep:
             return a.Promote(self.uuid, record)
         return a.Adopt(self.uuid, record, hosts.get(record.standby) if record.standby else None)
 
-    def _swap(self, owner: HostId, standby: HostId | None, cause: Cause) -> a.Action | None:
-        """Replace the adopted record. The intent is stored first, because a swap can be applied at any later time."""
+    def _compare_and_swap(self, owner: HostId, standby: HostId | None, cause: Cause) -> a.Action | None:
+        """Replace the adopted record. The intent is stored first: etcd can apply the change at any later time."""
         if obstacle := self.obstacle:
             return self._blocked(obstacle)
         new = self.record.next(owner, standby, cause)
         if cause in _PROMOTIONS:
             new = replace(new, previous=self.record.owner)
-        return a.Swap(self.uuid, self.record, new) if self._has_intent else a.StoreIntent(self.uuid, new.term)
+        return a.CompareAndSwap(self.uuid, self.record, new) if self._has_intent else a.StoreIntent(self.uuid, new.term)
 
     @property
     def _has_intent(self) -> bool:
@@ -335,7 +335,7 @@ class _GuestStep:
         if stored.has_claim:  # it blocks the owner, so it is always completed, even without the replica
             if replica and replica.state in (ReplicaState.CLAIMING, ReplicaState.UNRESPONSIVE):
                 return None
-            return self._swap(
+            return self._compare_and_swap(
                 self.view.host, None, Cause.SWITCHOVER if replica and replica.handover else Cause.FAILOVER
             )
         if replica is None or replica.term != self.record.term:
@@ -408,7 +408,7 @@ class _GuestStep:
         if local.domain is DomainState.ABSENT:
             return self._without_domain()
         action = self._replicate(record.standby) if record.standby else None
-        if action or self.in_term.releasing:
+        if action or self.in_term.standby_failed:
             return action
         return self._update_spec() or self._place() or self._switch_over() or self._drop_replica()
 
@@ -416,10 +416,10 @@ class _GuestStep:
         if not self.view.quorum:
             return self._blocked(problems.NO_QUORUM)
         self.memory.chosen = None
-        # An earlier swap must not name a standby afterwards. And once this host no longer reports the guest, only the
-        # record's cause lets a former owner destroy its domain.
+        # An earlier compare-and-swap must not name a standby afterwards. And once this host no longer reports the
+        # guest, only the record's cause lets a former owner destroy its domain.
         if self.record.standby or self._has_intent or self.record.cause is not Cause.STANDBY:
-            return self._release_standby()
+            return self._remove_standby()
         return a.Unmanage(self.uuid)
 
     def _update_spec(self) -> a.Action | None:
@@ -459,12 +459,12 @@ class _GuestStep:
         if obstacle := self.obstacle:
             return self._blocked(obstacle)  # the secondary keeps trying meanwhile
         if local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
-            return self._swap(self.view.host, None, Cause.BOOT)
+            return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         if not self.in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
         if previous and former and former.domain in (DomainState.RUNNING, DomainState.PAUSED):
-            return self._swap(previous, None, Cause.RELINQUISH)
-        return self._swap(self.view.host, None, Cause.BOOT)
+            return self._compare_and_swap(previous, None, Cause.RELINQUISH)
+        return self._compare_and_swap(self.view.host, None, Cause.BOOT)
 
     def _is_starting_replica(self) -> bool:
         """Return whether the secondary may be in the last step of a promotion, which follows the end of `never_ran`."""
@@ -492,7 +492,7 @@ class _GuestStep:
         if self._is_engine_finishing():
             return None
         if spec.desired is Desired.STOPPED:
-            return self._release_standby() if self.record.standby else None
+            return self._remove_standby() if self.record.standby else None
         if local.engine:
             return a.StopEngine(self.uuid)
         if not ended and self._may_fail_over():
@@ -525,7 +525,7 @@ class _GuestStep:
         local, record = self.local, self.record
         may_boot = record.cause in (Cause.BOOT, Cause.FORCED) and local.permitted and local.end not in _FINAL_ENDS
         if not may_boot or self.step.member is None:
-            return self._swap(self.view.host, None, Cause.BOOT)
+            return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         if not self.view.quorum and record.cause is Cause.BOOT:
             return self._blocked(problems.NO_QUORUM)  # the guest may have been stopped since
         if self.spec.ended:
@@ -535,7 +535,7 @@ class _GuestStep:
     # ------------------------------------------------------------ the owner with a standby
 
     def _replicate(self, standby: HostId) -> a.Action | None:
-        """Keep an engine running, and release a standby that has failed."""
+        """Keep an engine running, and remove a standby that has failed."""
         engine, in_term, name = self.local.engine, self.in_term, self._name_of(standby)
         if self.memory.chosen == standby:
             self.memory.chosen = None
@@ -561,8 +561,8 @@ class _GuestStep:
                 in_term.engine_starts = 0
                 in_term.engine_spec = in_term.engine_spec or self.spec
                 if in_term.engine_spec.options != self.spec.options and not self.obstacle:
-                    return self._release_standby()  # one engine serves one term
-        in_term.releasing = False
+                    return self._remove_standby()  # one engine serves one term
+        in_term.standby_failed = False
         return None
 
     def _is_reboot_blocked(self, standby: HostId) -> bool:
@@ -577,30 +577,30 @@ class _GuestStep:
         adopted = report is not None and report.stored is not None and report.stored.record == self.record
         runnable = local.domain is DomainState.RUNNING and not local.held
         if self.obstacle:  # only acks can release the output now
-            self.in_term.releasing = False
+            self.in_term.standby_failed = False
             self.memory.problem = self.obstacle
             return a.StartEngine(self.uuid, self.spec) if runnable and (adopted or local.output_blocked) else None
         # A new engine would keep the output blocked for its entire full sync.
         if local.output_blocked or local.held or self.in_term.engine_starts >= ENGINE_STARTS_MAX:
             return self._standby_failed(standby, problems.engine_failed(name), first=RETRY_FIRST)
         if adopted and runnable and self.view.peers[standby].secondary_ready:
-            self.in_term.releasing = False
+            self.in_term.standby_failed = False
             return a.StartEngine(self.uuid, self.spec)
         if self._has_lasted("standby not ready", PEER_GRACE):
             return self._standby_failed(standby, problems.standby_lost(name))
         return None
 
     def _standby_failed(self, standby: HostId, problem: Problem, first: int = BACKOFF_FIRST) -> a.Action | None:
-        if not self.in_term.releasing and not self.obstacle:
-            self.in_term.releasing = True
+        if not self.in_term.standby_failed and not self.obstacle:
+            self.in_term.standby_failed = True
             self.memory.standby_failed(standby, self.now, problem, first)
             if self.spec.move_to == standby:
                 self.memory.move_failure = problem
-        return self._release_standby()
+        return self._remove_standby()
 
-    def _release_standby(self) -> a.Action | None:
+    def _remove_standby(self) -> a.Action | None:
         """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""
-        return self._swap(self.view.host, None, Cause.STANDBY)
+        return self._compare_and_swap(self.view.host, None, Cause.STANDBY)
 
     # ------------------------------------------------------------ placement and switchover
 
@@ -618,7 +618,11 @@ class _GuestStep:
             return self._blocked(self.obstacle)
         hosts = self._candidates()
         if memory.prepared and any(host.id == memory.chosen for host in hosts):
-            return self._release_standby() if standby else self._swap(self.view.host, memory.chosen, Cause.STANDBY)
+            return (
+                self._remove_standby()
+                if standby
+                else self._compare_and_swap(self.view.host, memory.chosen, Cause.STANDBY)
+            )
         memory.chosen, memory.prepared = None, False
         if hosts:
             return self._prepare(hosts)
@@ -629,7 +633,7 @@ class _GuestStep:
             return self._blocked(self._why_no_standby())
         # A host is drained in order to be stopped. If this one is drained too, the guest has nowhere to go.
         if current.drain and (current.drain is Drain.SHUTDOWN or not self.drain):
-            return self._release_standby()
+            return self._remove_standby()
         return self._blocked(problems.DRAIN_BLOCKED if current.drain else None)
 
     def _candidates(self) -> list[Host]:
@@ -672,7 +676,7 @@ class _GuestStep:
             return None
         if self.obstacle:
             return self._blocked(self.obstacle)
-        report = self._report_of(standby)  # only its agent can swap, and it commits the first epoch after the ack
+        report = self._report_of(standby)  # only its agent can claim, and it commits the first epoch after the ack
         if report is None:
             if target and self._has_lasted("target unavailable", PEER_GRACE):
                 memory.move_failure = problems.target_unavailable(self._name_of(target))

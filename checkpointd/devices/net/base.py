@@ -68,7 +68,7 @@ class OutputBuffer(Protocol):
         ...
 
     def release_frames(self, output_epoch: int, count: int) -> None:
-        """Transmit the first `count` packets of an epoch, for which the secondary VM has vouched. The epoch may be
+        """Transmit the first `count` packets of an epoch, which an output ack covers. The epoch may be
         open. The packets follow those of earlier epochs, which this does not release. Does nothing if it names a packet
         beyond the newest one. Both arguments are below 2**64.
         """

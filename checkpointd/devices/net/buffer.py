@@ -43,7 +43,7 @@ from checkpointd.util.proc import identify, is_this_boot
 log = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT: Final = 1.0  # s; time to transmit released frames when protection ends. Each takes microseconds
-UNKNOWN_INTERFACE: Final = 0xFFFF  # in mirror records; the secondary VM has no such NIC, so it vouches for nothing
+UNKNOWN_INTERFACE: Final = 0xFFFF  # in mirror records; the secondary VM has no such NIC, so it matches nothing
 
 
 class NetworkOutput:

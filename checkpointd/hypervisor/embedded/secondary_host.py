@@ -158,7 +158,7 @@ def _await_request(guest: SecondaryGuest, channel: socket.socket, frames: socket
     poll.register(frames, select.POLLIN)
     while channel.fileno() not in dict(poll.poll()) and (frame := frames.recv(FRAME_MAX)):
         if (reply := guest.execute(frame)) is not None:
-            with suppress(BlockingIOError):  # a lost reply is never vouched for
+            with suppress(BlockingIOError):  # a lost reply is never acknowledged
                 frames.send(reply, socket.MSG_DONTWAIT)
 
 

@@ -300,15 +300,15 @@ class XlRestorer:
         domid = feed.finish()
         failpoints.point("xl.finished")
         self._failover_log.advance(info.uuid, FailoverPhase.FINISHED)
-        failpoints.point("xl.before-release")
+        failpoints.point("xl.before-unpause")
         self._incoming_files.remove(info.uuid)
         failpoints.point("xl.incoming-removed")
         if not paused:
             garp.announce(self._domains, domid)
-            feed.receiver.release()
+            feed.receiver.unpause()
         self._feed = None  # the domain is now the guest, and must not be destroyed
         feed.close()
-        failpoints.point("xl.after-release")
+        failpoints.point("xl.after-unpause")
         return replace(info, domid=domid)
 
     def _drop_failed(self, feed: Feed) -> None:

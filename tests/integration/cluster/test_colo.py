@@ -44,7 +44,7 @@ def await_colo(cluster: ClusterClient, owner: str) -> str:
     return standby
 
 
-def freeze_after_vouch(owner: ClusterHost, standby: ClusterHost, client: KvClient) -> tuple[int, int]:
+def freeze_after_output_ack(owner: ClusterHost, standby: ClusterHost, client: KvClient) -> tuple[int, int]:
     """Stop the primary while only the secondary VM has the last increment of the counter. Return the counter, and the
     VM's base.
     """
@@ -76,7 +76,7 @@ def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(
             assert await_colo(cluster, "alpha") == "beta"
             assert beta.hypervisor.guests() == {}, "the secondary VM is not the guest"
 
-            value, base = freeze_after_vouch(alpha, beta, client)
+            value, base = freeze_after_output_ack(alpha, beta, client)
             alpha.power_off()
             time_out_owner(beta)
             assert await_colo(cluster, "beta") == "gamma"
@@ -109,14 +109,14 @@ def test_colo_guest_after_loss_of_both_vms_boots_with_its_writes_without_a_comma
         ):
             client = KvClient(transport, "client", timeout=COMMAND_LIMIT)
             await_colo(cluster, "alpha")
-            value, _ = freeze_after_vouch(alpha, beta, client)
+            value, _ = freeze_after_output_ack(alpha, beta, client)
             for pid in with_environment(f"{RUN_VARIABLE}={beta.rig.run_dir}"):
                 with suppress(OSError):  # another process has exited meanwhile
                     if b"secondary_host" in Path(f"/proc/{pid}/cmdline").read_bytes():
                         os.kill(pid, signal.SIGKILL)
             alpha.power_off()
             time_out_owner(beta)
-            until(lambda: replica_on(beta).get("state") in ("failed", "active"), "the swap", COMMAND_LIMIT)
+            until(lambda: replica_on(beta).get("state") in ("failed", "active"), "the compare-and-swap", COMMAND_LIMIT)
             assert replica_on(beta).get("promoted_copy") != "secondary-vm"
             alpha.power_on()
             assert await_colo(cluster, "beta") == "alpha"

@@ -136,7 +136,7 @@ def test_frozen_member_is_skipped_and_lost_quorum_is_named(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_swap_that_timed_out_is_applied_later_and_its_repetition_wins(tmp_path: Path) -> None:
+def test_cas_that_timed_out_is_applied_later_and_its_repetition_wins(tmp_path: Path) -> None:
     with etcd_cluster(tmp_path, 2) as cluster:
         join(cluster, tmp_path / "alpha", A)
         membership = join(cluster, tmp_path / "beta", B)
@@ -148,10 +148,10 @@ def test_swap_that_timed_out_is_applied_later_and_its_repetition_wins(tmp_path: 
                 follower = [member.leader for member in patient.health()].index(False)
                 cluster.freeze(follower)
                 with pytest.raises(EtcdError):
-                    hasty.swap(UUID, WEB.record, new)
+                    hasty.compare_and_swap(UUID, WEB.record, new)
                 cluster.thaw(follower)
-                patient.update_host(A, A)  # is ordered after the swap
+                patient.update_host(A, A)  # is ordered after the compare-and-swap
                 return patient.read().guests[UUID].record == new
 
-            until(is_applied_late, "a late swap")
-            assert patient.swap(UUID, WEB.record, new) == new
+            until(is_applied_late, "a late compare-and-swap")
+            assert patient.compare_and_swap(UUID, WEB.record, new) == new

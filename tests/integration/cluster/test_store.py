@@ -77,7 +77,7 @@ def test_read_transfers_only_changed_keys(alpha: ClusterStore, monkeypatch: pyte
     monkeypatch.setattr(alpha.client, "transaction", recording)
     assert alpha.read() is state
     assert transferred == {store.LAST_WRITE}
-    alpha.swap(UUID, WEB.record, ALONE)
+    alpha.compare_and_swap(UUID, WEB.record, ALONE)
     assert alpha.read().guests[UUID].record == ALONE
     assert transferred == {store.LAST_WRITE, store.record_key(UUID)}
 
@@ -88,24 +88,24 @@ def test_read_after_deletion_and_creation_shows_both(alpha: ClusterStore) -> Non
     assert alpha.read().hosts.keys() == {A.id, C.id}
 
 
-def test_concurrent_swaps_all_return_the_one_winner(alpha: ClusterStore) -> None:
+def test_concurrent_record_changes_all_return_the_one_winner(alpha: ClusterStore) -> None:
     with ThreadPoolExecutor(8) as pool:
-        outcomes = set(pool.map(lambda new: alpha.swap(UUID, WEB.record, new), [ALONE, FAILED_OVER] * 8))
+        outcomes = set(pool.map(lambda new: alpha.compare_and_swap(UUID, WEB.record, new), [ALONE, FAILED_OVER] * 8))
     assert outcomes == {alpha.read().guests[UUID].record}
     assert outcomes < {ALONE, FAILED_OVER}
 
 
-def test_swap_from_same_owner_in_earlier_term_loses(alpha: ClusterStore) -> None:
+def test_cas_from_same_owner_in_earlier_term_loses(alpha: ClusterStore) -> None:
     renewed = WEB.record.next(A.id, B.id, Cause.STANDBY)
-    alpha.swap(UUID, WEB.record, renewed)
-    assert alpha.swap(UUID, WEB.record, FAILED_OVER) == renewed
+    alpha.compare_and_swap(UUID, WEB.record, renewed)
+    assert alpha.compare_and_swap(UUID, WEB.record, FAILED_OVER) == renewed
 
 
-def test_frozen_cluster_refuses_swaps_and_new_guests(alpha: ClusterStore) -> None:
+def test_frozen_cluster_refuses_record_changes_and_new_guests(alpha: ClusterStore) -> None:
     alpha.freeze(REASON)
     alpha.freeze(Problem("later", "A later reason."))
     with pytest.raises(EtcdError, match=REASON.message):
-        alpha.swap(UUID, WEB.record, ALONE)
+        alpha.compare_and_swap(UUID, WEB.record, ALONE)
     new = example_guest(3, A)
     with pytest.raises(EtcdError, match=REASON.message):
         alpha.add_guest(new.spec.info.uuid, new)
@@ -115,17 +115,17 @@ def test_frozen_cluster_refuses_swaps_and_new_guests(alpha: ClusterStore) -> Non
 def test_frozen_guest_does_not_affect_others(alpha: ClusterStore) -> None:
     execute(alpha, etcd.put(store.frozen_key(UUID), codec.dumps(REASON)))
     with pytest.raises(EtcdError, match=REASON.message):
-        alpha.swap(UUID, WEB.record, ALONE)
-    assert alpha.swap(DB_UUID, DB.record, ALONE) == ALONE
+        alpha.compare_and_swap(UUID, WEB.record, ALONE)
+    assert alpha.compare_and_swap(DB_UUID, DB.record, ALONE) == ALONE
     assert (alpha.read().frozen, alpha.read().frozen_guests) == (None, {UUID: REASON})
 
 
 @pytest.mark.parametrize(
     "new", [ClusterRecord(2, C.id, None, Cause.FORCED), ClusterRecord(2, A.id, C.id, Cause.STANDBY)]
 )
-def test_swap_to_unknown_host_is_refused(alpha: ClusterStore, new: ClusterRecord) -> None:
+def test_cas_to_unknown_host_is_refused(alpha: ClusterStore, new: ClusterRecord) -> None:
     with pytest.raises(EtcdError, match="not a member"):
-        alpha.swap(UUID, WEB.record, new)
+        alpha.compare_and_swap(UUID, WEB.record, new)
 
 
 def test_add_guest_with_known_uuid_returns_existing_guest(alpha: ClusterStore) -> None:
@@ -153,7 +153,7 @@ def test_undecodable_value_freezes_only_its_guest(alpha: ClusterStore, key: str)
     state = alpha.read()
     assert (state.frozen, set(state.frozen_guests), set(state.hosts)) == (None, {UUID}, {A.id, B.id})
     assert key in state.frozen_guests[UUID].message
-    assert alpha.swap(DB_UUID, DB.record, ALONE) == ALONE
+    assert alpha.compare_and_swap(DB_UUID, DB.record, ALONE) == ALONE
 
 
 def test_deleted_content_shows_last_copy_as_frozen(alpha: ClusterStore, server: EtcdCluster) -> None:
@@ -168,12 +168,12 @@ def test_restored_etcd_is_frozen_and_its_replies_never_count(
     alpha: ClusterStore, server: EtcdCluster, tmp_path: Path
 ) -> None:
     server.save_snapshot(tmp_path / "backup")
-    alpha.swap(UUID, WEB.record, ALONE)
+    alpha.compare_and_swap(UUID, WEB.record, ALONE)
     alpha.read()
     server.rebuild(tmp_path / "backup")
     with store_of(alpha.membership) as restarted:
-        with pytest.raises(EtcdError, match="cluster recover"):
-            restarted.swap(UUID, WEB.record, FAILED_OVER)
+        with pytest.raises(EtcdError, match="cluster rebuild"):
+            restarted.compare_and_swap(UUID, WEB.record, FAILED_OVER)
         for opened in (alpha, restarted):
             state = opened.read()
             assert state.frozen
@@ -185,14 +185,14 @@ def test_read_detects_restore_that_reuses_id_and_revision(
     alpha: ClusterStore, server: EtcdCluster, tmp_path: Path
 ) -> None:
     server.save_snapshot(tmp_path / "backup")
-    alpha.swap(UUID, WEB.record, ALONE)
+    alpha.compare_and_swap(UUID, WEB.record, ALONE)
     alpha.read()
     revision = execute(alpha).revision
     with store_of(alpha.membership) as ahead, store_of(alpha.membership) as other:
         ahead.read()
         server.rebuild(tmp_path / "backup", same_id=True)
         assert ahead.read().guests[UUID] == WEB
-        other.swap(UUID, WEB.record, FAILED_OVER)
+        other.compare_and_swap(UUID, WEB.record, FAILED_OVER)
     assert execute(alpha).revision == revision
     assert alpha.read().guests[UUID].record == FAILED_OVER
 

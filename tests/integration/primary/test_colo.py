@@ -17,7 +17,7 @@ from checkpointd.primary.machine.scheduler import ColoInterval
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire import versions
-from checkpointd.wire.frames import Vouch
+from checkpointd.wire.frames import OutputAck
 from checkpointd.wire.mirror_client import MirrorLink
 from tests.support.processes import until
 from tests.support.rigs.pair import MS, Engine, Pair, pair_in
@@ -59,11 +59,11 @@ def await_reason(engine: Engine, code: str) -> None:
     until(lambda: (reason := colo(engine).reason) is not None and reason.code == code, code)
 
 
-def test_vouched_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> None:
+def test_acked_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> None:
     client, engine = start(pair)
     await_colo(engine)
     # The first VM may have started from a checkpoint that precedes the packet mirror. It then needs another one.
-    until(lambda: client.set("key", "first") and colo(engine).released_by_comparison, "the first vouch")
+    until(lambda: client.set("key", "first") and colo(engine).released_by_comparison, "the first output ack")
     await_colo(engine)
     before = colo(engine).released_by_comparison
     with engine.no_epochs():
@@ -76,7 +76,9 @@ def test_vouched_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> No
 
 
 @pytest.mark.parametrize("timed_by", ["mirror", "counters"])
-def test_output_without_vouch_gets_a_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch, timed_by: str) -> None:
+def test_output_without_output_ack_gets_a_checkpoint(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, timed_by: str
+) -> None:
     monkeypatch.setattr(MirrorLink, "queue", lambda *_: None)
     if timed_by == "mirror":
         monkeypatch.setattr("checkpointd.primary.stats.OutputDelay.waited", lambda *_: 0)
@@ -88,11 +90,13 @@ def test_output_without_vouch_gets_a_checkpoint(pair: Pair, monkeypatch: pytest.
     until(lambda: client.set("key", "value") and engine.service.status().early_epochs["output-late"], "the trigger")
 
 
-def test_vouch_for_another_output_epoch_releases_nothing_and_falls_back(
+def test_output_ack_for_another_output_epoch_releases_nothing_and_falls_back(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unpack, released = Vouch.unpack, []
-    monkeypatch.setattr(Vouch, "unpack", lambda *frame: Vouch((it := unpack(*frame)).base, it.output_epoch + 1, 1))
+    unpack, released = OutputAck.unpack, []
+    monkeypatch.setattr(
+        OutputAck, "unpack", lambda *frame: OutputAck((it := unpack(*frame)).base, it.output_epoch + 1, 1)
+    )
     monkeypatch.setattr(EmbeddedOutput, "release_frames", lambda *arguments: released.append(arguments))
     client, engine = start(pair)
     await_colo(engine)

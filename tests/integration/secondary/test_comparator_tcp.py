@@ -194,7 +194,7 @@ class Colo:
         self.capture = Link(self.rng, faults / 4, lambda frame: self.comparator.vm_output(0, frame))
         self.epoch, self.released = 1, 0
         self.buffer: list[bytes] = []  # the frames of the open output epoch
-        self.vouched: list[bytes] = []
+        self.matched: list[bytes] = []
         self.promoted = self.corrupt_next_reply = False
         self.checkpoint()
 
@@ -247,10 +247,10 @@ class Colo:
             self.primary.output += self.primary.read()
             self.primary.write()
             self._buffer_output()
-            for frame in self.buffer[self.released : self.comparator.vouched]:
-                self.vouched.append(frame)
+            for frame in self.buffer[self.released : self.comparator.matched]:
+                self.matched.append(frame)
                 self.to_client.send(frame)
-            self.released = self.comparator.vouched
+            self.released = self.comparator.matched
         self.client.read()
 
     def check_promotable(self) -> None:
@@ -309,7 +309,7 @@ def test_different_segmentation_across_wrap_around_needs_no_checkpoint(
     colo.run_until(lambda: colo.secondary.closed and colo.client.acked() == colo.client.written)
     assert colo.client.received == colo.client.output
     assert (colo.epoch, colo.comparator.divergence) == (2, None)
-    assert any(frame[1] for frame in colo.vouched) or not gso_on_primary, "no GSO frame was compared"
+    assert any(frame[1] for frame in colo.matched) or not gso_on_primary, "no GSO frame was compared"
 
 
 def promote_at_random_point(colo: Colo) -> None:
@@ -399,7 +399,7 @@ def test_secondary_vm_resolves_next_hop_and_udp_gso_matches(cleanup: ExitStack, 
     assert replies
     for number, frame in enumerate(replies, 1):
         comparator.record(MirrorRecord(RecordKind.OUTPUT, 0, 2, number, frame))
-    while comparator.vouched < len(replies):
+    while comparator.matched < len(replies):
         assert select.select([secondary.tap], [], [], 30)[0], "the secondary VM did not accept the answer"
         for frame in secondary.frames():
             comparator.vm_output(0, frame)

@@ -152,7 +152,7 @@ def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, cop
 
     def released() -> bool:
         try:
-            service.release(GUEST.uuid, "an operator starts the guest from its disks", replica=False)
+            service.evict(GUEST.uuid, "an operator starts the guest from its disks", replica=False)
         except OwnershipError:
             return False
         return True

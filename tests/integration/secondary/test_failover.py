@@ -328,7 +328,7 @@ def test_fence_command_success_promotes_guest(lab: SecondaryLab) -> None:
     lab.secondary.expire(SecondaryState.ACTIVE)
 
 
-LOST = m.EngineLost(INFO.uuid, m.GuestCondition.RELEASED, "engine 4711 died")
+LOST = m.EngineLost(INFO.uuid, m.GuestCondition.RUNNING, "engine 4711 died")
 STRANDED = m.EngineLost(INFO.uuid, m.GuestCondition.STRANDED, "engine 4711 died")
 
 
@@ -420,7 +420,7 @@ def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, 
     assert f"`checkpointd failover {INFO.name} --force`" in problem_text(
         lab.secondary.expire(SecondaryState.ENGINE_LOST)["reason"]
     )
-    until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
+    until(lambda: lab.secondary.domain()["can_force"], "that an override is accepted")
     lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert not beside.exists(), "the other guest runs there"
@@ -431,7 +431,7 @@ def test_supervisor_reports_running_guest_waits_indefinitely(lab: SecondaryLab) 
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         domain = lab.secondary.wait_state(SecondaryState.ENGINE_LOST)
-        assert "the guest is released; engine 4711 died" in problem_text(domain["reason"])
+        assert "the guest is running; engine 4711 died" in problem_text(domain["reason"])
         keep_reporting(lab, supervisor)
         assert lab.secondary.domain()["state"] == SecondaryState.ENGINE_LOST
         lab.engine(session=8).protect(2)
@@ -459,7 +459,7 @@ def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
         answered(supervisor, LOST, m.EngineLostAck)
         keep_reporting(lab, supervisor)
     assert "may have run there for" in problem_text(lab.secondary.expire(SecondaryState.FAILED)["reason"])
-    until(lambda: lab.secondary.domain()["confirmable"], "that an override is accepted")
+    until(lambda: lab.secondary.domain()["can_force"], "that an override is accepted")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
     lab.secondary.service.failover(INFO.uuid)

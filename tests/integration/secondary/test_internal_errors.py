@@ -72,7 +72,7 @@ class Guest:
 
     def force(self) -> None:
         self.secondary.expire_until(
-            lambda: self.secondary.domain()["confirmable"], "a failover that waits for the operator"
+            lambda: self.secondary.domain()["can_force"], "a failover that waits for the operator"
         )
         assert not self.secondary.hypervisor.started
         self.service.failover(INFO.uuid)
@@ -228,7 +228,7 @@ def test_kept_replica_makes_the_agent_wait_until_it_is_discarded(guest: Guest) -
 
     def discarded() -> bool:
         with suppress(OwnershipError):  # the volumes are not closed yet
-            guest.service.release(INFO.uuid, "discard", replica=True)
+            guest.service.evict(INFO.uuid, "discard", replica=True)
             return True
         return False
 
@@ -240,12 +240,12 @@ def test_kept_replica_makes_the_agent_wait_until_it_is_discarded(guest: Guest) -
     assert report() is None
 
 
-def test_kept_replica_is_not_released_and_is_replaced_when_its_primary_returns(guest: Guest) -> None:
+def test_kept_replica_is_not_evicted_and_is_replaced_when_its_primary_returns(guest: Guest) -> None:
     guest.plant("_fencer.probe")
     guest.engine.close()
     assert guest.secondary.expire(SecondaryState.QUARANTINED)["reason"]["code"] == "replica-quarantined"
     with pytest.raises(OwnershipError, match="quarantined"):
-        guest.service.release(INFO.uuid, "a boot from the disks", replica=False)
+        guest.service.evict(INFO.uuid, "a boot from the disks", replica=False)
     guest.end_quarantine()
     assert guest.secondary.domain()["suspect"]
     assert guest.protect(8, 2).wait(m.HelloAck).replica_epoch is None

@@ -243,7 +243,7 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("point", ["xl.incoming-removed", "xl.after-release", "secondary.after-start"])
+@pytest.mark.parametrize("point", ["xl.incoming-removed", "xl.after-unpause", "secondary.after-start"])
 def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -> None:
     """The guest has run here, and has since ended or migrated. Rebuilding it from the image might duplicate it."""
     (scene.folder / "images").mkdir()
@@ -261,7 +261,7 @@ def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -
 @pytest.mark.slow
 def test_crash_after_start_guest_found_removes_image(scene: Scene) -> None:
     (scene.folder / "images").mkdir()
-    scene.protect_and_die("xl.after-release")
+    scene.protect_and_die("xl.after-unpause")
     assert list((scene.folder / "images").iterdir())
     with scene.restarted() as secondary:
         wait_alarm(secondary, SecondaryState.ACTIVE)
@@ -273,9 +273,9 @@ def test_crash_after_start_guest_found_removes_image(scene: Scene) -> None:
     [
         "xl.sealed",
         "xl.finished",
-        "xl.before-release",
+        "xl.before-unpause",
         "xl.incoming-removed",
-        "xl.after-release",
+        "xl.after-unpause",
         "secondary.after-start",
     ],
 )

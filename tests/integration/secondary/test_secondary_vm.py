@@ -29,7 +29,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire import messages as m
 from checkpointd.wire.bulk_client import BulkLink
-from checkpointd.wire.frames import Header, Kind, Vouch
+from checkpointd.wire.frames import Header, Kind, OutputAck
 from checkpointd.wire.sockets import Endpoint
 from tests.support.fakes.disk_writes import zeroed
 from tests.support.fakes.xl_guest import STATIC
@@ -155,11 +155,11 @@ class Pair:
         ]
         self.send(b"".join(record.encode() for record in records))
 
-    def vouch(self) -> None:
+    def ack_output(self) -> None:
         self.exchange(b"confirmed", b"confirmed")
         frame = self.mirror.receive(LIMIT_S)
         assert frame is not None
-        assert Vouch.unpack(*frame) == Vouch(self.epoch, self.epoch + 1, self.frames)
+        assert OutputAck.unpack(*frame) == OutputAck(self.epoch, self.epoch + 1, self.frames)
 
     def wait_report(self, **fields: Any) -> None:
         def is_reported() -> bool:
@@ -173,7 +173,7 @@ class Pair:
         return self.secondary.expire(state)
 
     def force(self) -> dict[str, Any]:
-        until(lambda: self.secondary.domain()["confirmable"], "a failover that waits for the operator")
+        until(lambda: self.secondary.domain()["can_force"], "a failover that waits for the operator")
         with pytest.MonkeyPatch.context() as patch:  # in place of the control socket
             service = self.secondary.service
             patch.setattr(daemons, "find", lambda *_: (service, service.status().domains[0]))
@@ -222,13 +222,13 @@ def fail() -> None:
 
 
 def test_output_of_only_secondary_vm_is_reported_as_divergence(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     pair.send(MirrorRecord(RecordKind.INPUT, 0, pair.epoch + 1, 0, b"unanswered").encode())
     pair.wait_report(state=State.DIVERGED, divergence="secondary-only")
 
 
-def test_failover_after_vouch_promotes_vm_with_its_writes_despite_failed_steps(pair: Pair) -> None:
-    pair.vouch()
+def test_failover_after_output_ack_promotes_vm_with_its_writes_despite_failed_steps(pair: Pair) -> None:
+    pair.ack_output()
     assert pair.secondary.domain()["copy_to_promote"] == "secondary-vm"
     failpoints.arm("secondary.before-merge=fail")
     pair.vm.before["promote"] = fail
@@ -241,17 +241,17 @@ def test_failover_after_vouch_promotes_vm_with_its_writes_despite_failed_steps(p
 
 @pytest.mark.parametrize("step", [ev.ProbePeer, ev.StoreTerm, ev.StartGuest])
 @pytest.mark.parametrize("executed", [False, True])
-def test_internal_error_after_vouch_still_promotes_vm_with_its_writes(
+def test_internal_error_after_output_ack_still_promotes_vm_with_its_writes(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, step: type, executed: bool
 ) -> None:
-    pair.vouch()
+    pair.ack_output()
     recover_quickly(monkeypatch)
     monkeypatch.setattr(EmbeddedRestorer, "resume", lambda *_: VM_DOMID)
     fail_at_instruction(monkeypatch, step, executed=executed)
     pair.engine.control.close()
     if step is ev.ProbePeer:
         pair.secondary.expire_until(
-            lambda: pair.secondary.domain()["confirmable"], "a failover that waits for the operator"
+            lambda: pair.secondary.domain()["can_force"], "a failover that waits for the operator"
         )
         pair.secondary.service.failover(INFO.uuid)
     assert pair.secondary.expire(SecondaryState.ACTIVE)["internal_error"]
@@ -260,7 +260,7 @@ def test_internal_error_after_vouch_still_promotes_vm_with_its_writes(
 
 @pytest.mark.parametrize("pair", [{"promote_paused": True}], indirect=True)
 def test_promote_paused_and_keep_images_apply_to_promoted_vm(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     pair.fail_over()
     assert [call for call in pair.vm.calls if call != "pause"] == ["drain", "promote paused", "close"]
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
@@ -268,13 +268,13 @@ def test_promote_paused_and_keep_images_apply_to_promoted_vm(pair: Pair) -> None
 
 
 @pytest.mark.parametrize("primary_lost", [False, True])
-def test_exit_keeps_vm_that_has_vouched_until_invalidation_or_promotion(pair: Pair, primary_lost: bool) -> None:
-    pair.vouch()
+def test_exit_keeps_vm_that_has_acked_output_until_invalidation_or_promotion(pair: Pair, primary_lost: bool) -> None:
+    pair.ack_output()
     states: list[str] = []
     pair.secondary.service.on_state = lambda change: states.append(change.state)
     pair.secondary.service.stop()
     pair.engine.wait(m.ShutdownRequest)
-    pair.vouch()
+    pair.ack_output()
     if not primary_lost:
         assert pair.engine.control.send(m.Invalidate("the secondary exits"))
         pair.engine.wait(m.Invalidated)
@@ -293,9 +293,9 @@ def test_vm_gives_its_memory_to_a_later_replica_at_the_next_checkpoint(pair: Pai
     admission._memory = 2 * GUEST.ram_pages * PAGE_SIZE + SIZE + COMPARATOR_MEMORY  # the replica and its VM
     pair.checkpoint()
     pair.wait_report(state=State.COMPARING, base=2)
-    pair.vouch()
+    pair.ack_output()
     pair.lab.engine(session=9, info=OTHER).protect()
-    pair.vouch()
+    pair.ack_output()
     pair.checkpoint()
     pair.wait_report(state=State.FAILED, lost=False)
     assert "Add memory" in pair.secondary.domain()["secondary_vm"]["problem"]["message"]
@@ -309,7 +309,7 @@ def test_vm_gives_its_memory_to_a_later_replica_at_the_next_checkpoint(pair: Pai
 
 
 def test_failover_after_later_ack_destroys_vm_and_promotes_checkpoint(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     pair.checkpoint()
     pair.wait_report(state=State.COMPARING, base=2)
     pair.exchange(b"unconfirmed", b"different")
@@ -319,8 +319,8 @@ def test_failover_after_later_ack_destroys_vm_and_promotes_checkpoint(pair: Pair
     assert (pair.disk, pair.checkpoint_started) == (b"", True)
 
 
-def test_vm_ending_after_vouch_is_reported_until_next_ack(pair: Pair) -> None:
-    pair.vouch()
+def test_vm_ending_after_output_ack_is_reported_until_next_ack(pair: Pair) -> None:
+    pair.ack_output()
     pair.vm.crash()
     pair.wait_report(state=State.FAILED, lost=True)
     status = pair.secondary.domain()
@@ -329,12 +329,12 @@ def test_vm_ending_after_vouch_is_reported_until_next_ack(pair: Pair) -> None:
     pair.wait_report(state=State.FAILED, lost=False)
     assert pair.engine.control.send(m.ColoRequest(2))
     pair.wait_report(attempt=2, state=State.COMPARING, base=2)
-    pair.vouch()
+    pair.ack_output()
 
 
 @pytest.mark.parametrize("step", ["timeout", "drain", "promote"])
 def test_vm_ending_before_any_failover_step_boots_guest_with_its_writes(pair: Pair, step: str) -> None:
-    pair.vouch()
+    pair.ack_output()
     pair.vm.before[step] = pair.vm.crash
     if step == "timeout":
         pair.vm.crash()
@@ -349,7 +349,7 @@ def test_forced_failover_after_vm_has_ended_boots_guest_with_its_writes(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pair.secondary.fence, "fence", lambda _: FenceResult(False, "no reply"))
-    pair.vouch()
+    pair.ack_output()
     pair.fail_over(SecondaryState.FAILED)
     pair.vm.crash()
     until(lambda: pair.secondary.domain()["copy_to_promote"] == "disks", "the end of the VM")
@@ -357,20 +357,20 @@ def test_forced_failover_after_vm_has_ended_boots_guest_with_its_writes(
     assert (pair.force()["promoted_copy"], pair.disk, pair.checkpoint_started) == ("disks", b"confirmed", False)
 
 
-def test_vouched_write_reaches_storage_without_checkpoint_or_failover(pair: Pair) -> None:
-    pair.vouch()
+def test_acked_write_reaches_storage_without_checkpoint_or_failover(pair: Pair) -> None:
+    pair.ack_output()
     (log,) = pair.lab.directory.rglob("*.overlay")
     until(lambda: b"confirmed" in log.read_bytes(), "the record")
     assert pair.disk == b""
 
 
 @pytest.mark.parametrize("then", ["quarantine", "invalidation", "exit"])
-def test_vouched_write_reaches_storage_when_periodic_syncs_end(
+def test_acked_write_reaches_storage_when_periodic_syncs_end(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     driver = pair.secondary.service._drivers[INFO.uuid]
     monkeypatch.setattr(driver._flusher, "tick", lambda _: None)
-    pair.vouch()
+    pair.ack_output()
     if then == "quarantine":
         recover_quickly(monkeypatch, 10**15)
         fail_at_instruction(monkeypatch, ev.ProbePeer, executed=False)
@@ -383,9 +383,9 @@ def test_vouched_write_reaches_storage_when_periodic_syncs_end(
     until(lambda: b"confirmed" in log.read_bytes(), "the record")
 
 
-def test_quarantine_pauses_vm_that_has_vouched(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quarantine_pauses_vm_that_has_acked_output(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """It gets no input while it waits for the operator, so its connections would time out."""
-    pair.vouch()
+    pair.ack_output()
     recover_quickly(monkeypatch, 10**15)
     fail_at_instruction(monkeypatch, ev.ProbePeer, executed=False)
     pair.fail_over(SecondaryState.QUARANTINED)
@@ -403,11 +403,11 @@ def test_unwritable_journal_directory_is_reported_before_the_failover(pair: Pair
     assert str(directory) in str(worker.check_can_restore(GUEST))
 
 
-def test_full_state_directory_ends_vouching_and_keeps_copy_to_promote(
+def test_full_state_directory_ends_output_acks_and_keeps_copy_to_promote(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(files, "RESERVE", 1 << 62)
-    pair.vouch()
+    pair.ack_output()
     pair.wait_report(state=State.FAILED, lost=False)
     assert "No space left" in pair.secondary.domain()["secondary_vm"]["problem"]["message"]
     assert (pair.fail_over()["promoted_copy"], pair.disk) == ("secondary-vm", b"confirmed")
@@ -415,7 +415,7 @@ def test_full_state_directory_ends_vouching_and_keeps_copy_to_promote(
 
 @pytest.mark.parametrize("pair", [{"promote_paused": True}], indirect=True)
 def test_vm_ending_with_promote_paused_boots_nothing(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     pair.vm.crash()
     assert pair.fail_over(SecondaryState.FAILED)["reason"]["code"] == "failover-epoch-lost"
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
@@ -423,16 +423,16 @@ def test_vm_ending_with_promote_paused_boots_nothing(pair: Pair) -> None:
 
 def test_vm_ending_after_merge_never_starts_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EmbeddedRestorer, "boot", lambda *_: fail())
-    pair.vouch()
+    pair.ack_output()
     pair.vm.before["promote"] = pair.vm.crash
     status = pair.fail_over(SecondaryState.FAILED)
     assert status["reason"]["code"] == "failover-epoch-lost"
-    assert (status["confirmable"], status["committed_epoch"]) == (False, None)
+    assert (status["can_force"], status["committed_epoch"]) == (False, None)
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
 
 
 def test_restart_during_promotion_of_vm_does_not_start_image(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     failpoints.arm("secondary.before-start=fail+again")
     pair.fail_over(SecondaryState.FAILED)
     pair.lab.restart_secondary(replica_storage="disk")
@@ -443,7 +443,7 @@ def test_restart_during_promotion_of_vm_does_not_start_image(pair: Pair) -> None
 
 
 def test_vm_stays_copy_to_promote_in_new_session_until_its_first_ack(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     old, pair.engine = pair.engine, pair.lab.engine(session=8, info=GUEST, static=STATIC, first_epoch=5)
     pair.engine.wait(m.HelloAck)
     old.control.close()
@@ -453,7 +453,7 @@ def test_vm_stays_copy_to_promote_in_new_session_until_its_first_ack(pair: Pair)
 
 
 def test_switchover_waits_until_vm_is_destroyed_and_promotes_checkpoint(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     engine = pair.engine
     for message in (m.ColoRequest(0), m.SwitchoverRequest()):
         assert engine.control.send(message)
@@ -494,7 +494,7 @@ def test_failover_interrupts_hung_rollback(pair: Pair) -> None:
 
 
 def test_bug_in_comparison_ends_attempt_and_keeps_copy_to_promote(pair: Pair) -> None:
-    pair.vouch()
+    pair.ack_output()
     pair.send(bytes(24))  # malformed
     pair.exchange(b"bug", b"bug")
     pair.wait_report(state=State.FAILED, lost=False)
@@ -506,5 +506,5 @@ def test_bug_in_comparison_ends_attempt_and_keeps_copy_to_promote(pair: Pair) ->
 
 def test_half_full_overlay_requests_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("checkpointd.secondary.guest.colo_driver.OVERLAY_LEVEL", 1e-9)
-    pair.vouch()
+    pair.ack_output()
     pair.wait_report(state=State.DIVERGED, divergence="overlay-full")

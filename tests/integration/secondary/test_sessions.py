@@ -271,7 +271,7 @@ def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
 
 
 @pytest.mark.parametrize("disk", [False, True])
-def test_sync_too_large_for_overlay_drops_replica_and_continues(lab: SecondaryLab, disk: bool) -> None:
+def test_sync_too_large_for_precopy_buffer_drops_replica_and_continues(lab: SecondaryLab, disk: bool) -> None:
     """300 pages of pre-copy parts, where --receive-buffer holds 256."""
     on_disk = {"replica_storage": "disk", "replica_dir": lab.directory / "images"} if disk else {}
     lab.restart_secondary(receive_buffer=1 << 20, **on_disk)
@@ -309,7 +309,7 @@ def test_precopy_part_without_memory_is_not_retried_endlessly(
     until(lambda: "was rejected" in problem_text(lab.secondary.domain()["alarm"]), "the rejection of the part")
     echoes = sum(isinstance(got, m.HeartbeatAck) for got in engine.got)
     engine.wait(m.HeartbeatAck, echoes + 20)  # long enough for thousands
-    # Once each for the prefetch, the overlay and the image. The primary resends the part after a QUERY.
+    # Once each for the prefetch, the pre-copy buffer and the image. The primary resends the part after a QUERY.
     assert len(tries) <= 3
     monkeypatch.undo()
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))

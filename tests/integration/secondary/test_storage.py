@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from checkpointd.devices.block import io_stall
-from checkpointd.secondary.disk import monitor, snapshot_freeze
+from checkpointd.secondary.disk import monitor, quiesce
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.errors import StateError, VolumeError
@@ -238,43 +238,43 @@ def test_storage_hangs_with_full_journal_releases_the_primary(
 
 
 class Backup:
-    """A client of `disk freeze`."""
+    """A client of `disk quiesce`."""
 
-    def __init__(self, lab: SecondaryLab, timeout_ns: int = snapshot_freeze.MAX_TIMEOUT_NS) -> None:
+    def __init__(self, lab: SecondaryLab, timeout_ns: int = quiesce.MAX_TIMEOUT_NS) -> None:
         self._orders = lab.secondary.service.disk_commands()
-        self.frozen = self._orders["freeze"](INFO.uuid, timeout_ns)
+        self.quiesced = self._orders["quiesce"](INFO.uuid, timeout_ns)
 
-    def thaw(self) -> None:
-        self._orders["thaw"](INFO.uuid, self.frozen["token"])
+    def unquiesce(self) -> None:
+        self._orders["unquiesce"](INFO.uuid, self.quiesced["token"])
 
 
-def test_freeze_epochs_continue_and_the_volume_is_unchanged(lab: SecondaryLab, volume: Path) -> None:
+def test_quiesce_epochs_continue_and_the_volume_is_unchanged(lab: SecondaryLab, volume: Path) -> None:
     engine = protect(lab)
     backup = Backup(lab)
-    assert backup.frozen["epoch"] == 2
-    with pytest.raises(StateError, match="already frozen"):
+    assert backup.quiesced["epoch"] == 2
+    with pytest.raises(StateError, match="already quiesced"):
         Backup(lab)
     commit(engine, 3, written(0, 0, Y, 3))
     os.truncate(volume, 2 * SIZE)  # the check that notices this runs after any sync of epoch 3
     await_echo(engine, lambda echo: echo.capacities == (2 * SIZE,))
     assert volume.read_bytes()[:512] == X
-    backup.thaw()
+    backup.unquiesce()
     await_echo(engine, lambda echo: echo.synced_epoch == 3)
 
 
 @pytest.mark.parametrize("cause", ["timeout", "renew", "journal", "failover"])
-def test_freeze_ended_early_is_reported_as_inconsistent(
+def test_quiesce_ended_early_is_reported_as_inconsistent(
     lab: SecondaryLab, volume: Path, cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.restart_secondary(disk_journal=MIB)
     engine = protect(lab)
-    if cause == "failover":  # the freeze has to outlast the heartbeat timeout
-        monkeypatch.setattr(snapshot_freeze, "LEASE_NS", NEVER_NS)
-        monkeypatch.setattr(snapshot_freeze, "MAX_TIMEOUT_NS", NEVER_NS)
-    backup = Backup(lab, 1 if cause == "timeout" else snapshot_freeze.MAX_TIMEOUT_NS)
+    if cause == "failover":  # the quiesce has to outlast the heartbeat timeout
+        monkeypatch.setattr(quiesce, "LEASE_NS", NEVER_NS)
+        monkeypatch.setattr(quiesce, "MAX_TIMEOUT_NS", NEVER_NS)
+    backup = Backup(lab, 1 if cause == "timeout" else quiesce.MAX_TIMEOUT_NS)
     commit(engine, 3, written(0, 0, Y * 1024, 3))
     if cause == "renew":
-        lab.secondary.clock.advance(snapshot_freeze.LEASE_NS)
+        lab.secondary.clock.advance(quiesce.LEASE_NS)
     if cause == "journal":
         commit(engine, 4, written(0, MIB, Y * 1024, 4))
     if cause == "failover":
@@ -282,10 +282,10 @@ def test_freeze_ended_early_is_reported_as_inconsistent(
         lab.secondary.expire(SecondaryState.ACTIVE)
     until(lambda: volume.read_bytes()[:512] == Y, "epoch 3 on the volume")
     with pytest.raises(StateError, match=f"{cause}.*may be inconsistent"):
-        backup.thaw()
+        backup.unquiesce()
 
 
-def test_freeze_during_initial_sync_is_refused(lab: SecondaryLab) -> None:
+def test_quiesce_during_initial_sync_is_refused(lab: SecondaryLab) -> None:
     lab.engine(info=GUEST).wait(m.HelloAck)
     with pytest.raises(StateError, match="do not hold a consistent replica"):
         Backup(lab)

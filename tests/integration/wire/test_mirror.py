@@ -1,4 +1,4 @@
-"""The mirror connection: batches, flow control, vouches and reconnects."""
+"""The mirror connection: batches, flow control, output acks and reconnects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind, decode_records
-from checkpointd.wire.frames import Vouch
+from checkpointd.wire.frames import OutputAck
 from checkpointd.wire.mirror_client import BACKLOG, BATCH, WINDOW, WINDOW_TIMEOUT_NS, MirrorLink
 from checkpointd.wire.sockets import BULK, Endpoint, dealer
 from tests.support.processes import until
@@ -87,22 +87,22 @@ def test_window_lost_with_its_connection_expires(rig: Rig) -> None:
     until(resumed, "a record on the new connection")
 
 
-def test_receive_returns_only_vouches_of_its_session_and_term(rig: Rig) -> None:
+def test_receive_returns_only_output_acks_of_its_session_and_term(rig: Rig) -> None:
     link = connect(rig)
     queue(link, [1])
     send_until(rig, link, 1)
     peer, server = rig.secondary.bulk[0][0], rig.secondary.server
     frames = [
-        Vouch(4, 2, 1).frame(SESSION + 1, TERM),
-        Vouch(4, 2, 2).frame(SESSION, TERM + 1),
-        Vouch(4, 2, 3).frame(SESSION, TERM),
+        OutputAck(4, 2, 1).frame(SESSION + 1, TERM),
+        OutputAck(4, 2, 2).frame(SESSION, TERM + 1),
+        OutputAck(4, 2, 3).frame(SESSION, TERM),
     ]
     rig.secondary.on_its_thread(lambda: [server.send_bulk(peer, *frame) for frame in frames])
-    vouches: list[Vouch] = []
+    output_acks: list[OutputAck] = []
 
     def received() -> bool:
-        vouches.extend(link.receive())
-        return bool(vouches)
+        output_acks.extend(link.receive())
+        return bool(output_acks)
 
-    until(received, "a vouch")
-    assert vouches == [Vouch(4, 2, 3)]
+    until(received, "an output ack")
+    assert output_acks == [OutputAck(4, 2, 3)]

@@ -224,7 +224,7 @@ def test_link_with_one_second_round_trip_connects(rig: Rig) -> None:
     link.hello(HELLO)
     supervisor = SupervisorLink(rig.peers, endpoint, rig.primary_keys.own(), session=SESSION, term=TERM)
     rig.stack.callback(supervisor.close)
-    lost = EngineLost(INFO.uuid, GuestCondition.RELEASED, "engine 4711 died")
+    lost = EngineLost(INFO.uuid, GuestCondition.RUNNING, "engine 4711 died")
     sent = False
     problems = set()
 

@@ -75,7 +75,7 @@ def test_one_shot_and_supervisor_connections_of_the_next_version_fall_back(
         with one_shot_client.connect(context, endpoint, keys, 60) as connection:
             assert connection.request(StartRequest(UUID, ()), StartReply, 60).objection is not None
         with closing(SupervisorLink(context, endpoint, keys, session=session, term=1)) as link:
-            until(lambda: link.send(EngineLost(UUID, GuestCondition.RELEASED, "test")), "a connection")
+            until(lambda: link.send(EngineLost(UUID, GuestCondition.RUNNING, "test")), "a connection")
             until(lambda: EngineLostAck(session) in link.receive(), "the reply to a message that was sent once")
 
         monkeypatch.setattr(versions, "SUPPORTED", VersionRange(OLDEST - 2, OLDEST - 1))

@@ -265,7 +265,9 @@ class Faults:
         return self._cut((one.link, other.link), (other.link, one.link))
 
     def etcd_partition(self) -> Repair:
-        """Cut a host off from etcd, in either direction. If only the replies are lost, its swaps are still applied."""
+        """Cut a host off from etcd, in either direction. If only the replies are lost, its compare-and-swaps are
+        still applied.
+        """
         host, members = self._rng.choice(self._cluster.hosts), self._etcd.members
         if self._rng.random() < 0.5:
             return self._cut((BRIDGE, host.link))

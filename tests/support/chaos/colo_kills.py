@@ -58,7 +58,7 @@ VM_AND_MACHINE: Victims = VM_ONLY | MACHINE  # the primary takes no checkpoint i
 
 INTERVAL = "200ms"  # longer than a rollback on a busy machine
 DIVERGING = 0.01  # share of the requests; a few divergences per second
-RANDOM_KILL_WITHIN = 0.4  # s after the first vouch, which covers a divergence or two
+RANDOM_KILL_WITHIN = 0.4  # s after the first output ack, which covers a divergence or two
 
 # Hit once by each checkpoint or rollback.
 CHECKPOINT_POINTS = {
@@ -73,14 +73,14 @@ CHECKPOINT_POINTS = {
 }
 # Hit by each request, or by each `save`.
 FRAME_POINTS = {
-    PRIMARY: ("primary.before-mirror", "primary.before-vouched-release", "primary.after-vouched-release"),
-    SECONDARY: ("secondary.before-vouch", "secondary.after-vouch"),
+    PRIMARY: ("primary.before-mirror", "primary.before-early-release", "primary.after-early-release"),
+    SECONDARY: ("secondary.before-output-ack", "secondary.after-output-ack"),
     HOST: REQUEST_POINTS,
     VM: ("secondary-vm.step", "secondary-vm.disk-written"),
 }
 ROLES = {point: role for table in (CHECKPOINT_POINTS, FRAME_POINTS) for role in table for point in table[role]}
 # A rule counts its hits from this point on, so that the kill comes in COLO mode.
-STARTED = {PRIMARY: "primary.after-vouched-release>", SECONDARY: "secondary.after-vouch>", HOST: "", VM: ""}
+STARTED = {PRIMARY: "primary.after-early-release>", SECONDARY: "secondary.after-output-ack>", HOST: "", VM: ""}
 
 BEFORE_MERGE = (*kill_plans.BEFORE_FENCE, "secondary.after-fence")  # the VM has not been drained yet
 MERGE_POINTS = ("secondary.before-merge", "disk.merge-recorded", "disk.merge-committed", "disk.merged")
@@ -194,8 +194,8 @@ class _ColoScenario(Scenario):
         toolstack.balloon_in(on.info, range(on.info.nr_pfns - 32, on.info.nr_pfns))
         on.clients.start()
 
-    def wait_vouch(self) -> None:
-        until(lambda: self.on.colo_status().get("released_by_comparison"), "a vouch")
+    def wait_output_ack(self) -> None:
+        until(lambda: self.on.colo_status().get("released_by_comparison"), "an output ack")
 
     def kill_vm(self) -> None:
         until(self.on.vm_pid, "a secondary VM")
@@ -261,7 +261,7 @@ class _SteadyScenario(_ColoScenario, EpochScenario):
         """Wait for the plan's failpoint or random time. Return the pid that has stopped; 0: none."""
         role = ROLES.get(self.plan.point)
         if role is None:
-            self.wait_vouch()
+            self.wait_output_ack()
             threading.Event().wait(random.Random(f"{self.plan.seed} moment").uniform(0, RANDOM_KILL_WITHIN))
             return 0
         if role == VM:
@@ -296,7 +296,7 @@ class _PromotionScenario(_ColoScenario, FailoverScenario):
         plan, on = self.plan, self.on
         self.start_colo({SECONDARY: f"{plan.point}@{plan.hit}=stop"})
         secondary = on.process_of(SECONDARY)
-        until(lambda: len(on.clients.seen) > 60 and on.vm_is_copy(), "vouches, also for saved values")
+        until(lambda: len(on.clients.seen) > 60 and on.vm_is_copy(), "output acks, also for saved values")
         self.kill(plan.trigger)
         if PRIMARY not in plan.trigger:
             self.report.violations += check_exit(on.process_of(PRIMARY), HostLostError.exit_code)

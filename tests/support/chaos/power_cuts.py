@@ -578,7 +578,7 @@ class PowerCutScenario:
 
 class ColoPowerCutScenario:
     """One guest's disks in COLO mode. After each power cut or kill, a boot from a clone of the files must find the last
-    state that was confirmed before a completed sync, or a later one. Checkpoints and vouches confirm states.
+    state that was confirmed before a completed sync, or a later one. Checkpoints and output acks confirm states.
     """
 
     def __init__(self, seed: int, *, errors: float = 0.0, skip_sync: str = "") -> None:
@@ -643,7 +643,7 @@ class ColoPowerCutScenario:
         self.log.errors = self.errors
         for _ in range(self.rng.choice((0, 3, 12))):
             with suppress(DiskFailedError):
-                self.rng.choices((self._checkpoint, self._vouch, self._sync), (2, 4, 4))[0]()
+                self.rng.choices((self._checkpoint, self._output_ack, self._sync), (2, 4, 4))[0]()
         with suppress(DiskFailedError):
             self.rng.choice((self._sync, self._resync, self._fail_over))()
 
@@ -668,7 +668,7 @@ class ColoPowerCutScenario:
         self._overlay.write("xvda", 0, SECTOR, self.rng.randbytes(SECTOR))  # the obsolete VM runs until its rollback
         self._vm = self._base
 
-    def _vouch(self) -> None:
+    def _output_ack(self) -> None:
         if self._vm is None:
             return
         if self._vm is self._base:
@@ -676,7 +676,7 @@ class ColoPowerCutScenario:
         self._vm, writes = self._write(self._vm, self.rng.randrange(4))
         for disk, offset, length, data in writes:
             self._overlay.write(disk, offset, length, None if data is None else bytes(data))
-        self.store.vouched = self._overlay
+        self.store.retained_overlay = self._overlay
         self._confirmed.append((len(self.log.actions), self._vm))
 
     def _sync(self) -> None:

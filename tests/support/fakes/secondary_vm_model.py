@@ -74,8 +74,10 @@ class VmModel:
     def match(self) -> None:
         """Report matching output, also of a VM that is not compared: the guest's machine alone must refuse that."""
         if self.base is not None and self.alive and self.replica.session.number is not None:
-            vouchable = self.replica.may_vouch and self.base == self.replica.committed and not self.replica.pending
-            if self.comparing or not vouchable:
+            may_ack_output = (
+                self.replica.may_ack_output and self.base == self.replica.committed and not self.replica.pending
+            )
+            if self.comparing or not may_ack_output:
                 self._feed(ev.OutputMatched(self.replica.session.number, self.base, 1, 1))
 
     def end(self, *, noticed: bool) -> None:
@@ -116,9 +118,9 @@ class VmModel:
             case ev.DropReplica():
                 self.acked = None
                 self.supersede()
-            case ev.SendVouch(base):
-                assert base == self.base == self.acked, "vouched across a checkpoint"
-                assert not self.loss_reported, "another VM has vouched for more than this one"
+            case ev.SendOutputAck(base):
+                assert base == self.base == self.acked, "an output ack across a checkpoint"
+                assert not self.loss_reported, "another VM has matched more than this one"
                 assert not self.merged
                 assert not self.destroyed
                 self.exposed = True
@@ -163,4 +165,4 @@ class VmModel:
                     assert isinstance(step, colo.CloseVm) or not self.jobs
                     self.base = None
                     self.jobs.append(step)
-        assert not self.comparing or (self.replica.may_vouch and self.base == self.acked)
+        assert not self.comparing or (self.replica.may_ack_output and self.base == self.acked)

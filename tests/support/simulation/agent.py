@@ -71,7 +71,7 @@ class Agent(Process):
 
     def _execute(self, action: a.Action) -> None:
         self.world.log(f"{self.host}: agent executes {type(action).__name__}")
-        if isinstance(action, a.Swap | a.UpdateSpec | a.Freeze):
+        if isinstance(action, a.CompareAndSwap | a.UpdateSpec | a.Freeze):
             self._write(action)
             return
         if isinstance(action, a.PrepareStandby):
@@ -91,7 +91,7 @@ class Agent(Process):
         else:
             self.after(LATENCY, then)
 
-    def _write(self, action: a.Swap | a.UpdateSpec | a.Freeze) -> None:
+    def _write(self, action: a.CompareAndSwap | a.UpdateSpec | a.Freeze) -> None:
         world, name, finished = self.world, self.host.name, False
 
         def finish(state: ClusterState | None, read_ns: int) -> None:

@@ -110,7 +110,7 @@ def claim_without_standby_and_term(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Etcd, "matches", lambda self, old: old.owner == self.record.owner)
 
 
-def swap_before_the_disk_sync(patch: pytest.MonkeyPatch) -> None:
+def cas_before_the_disk_sync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Secondary, "sync_disks", lambda _: None)
 
 

@@ -155,7 +155,7 @@ class ClusterHost(Host):
     def promotable_replica(self) -> Data | None:
         term, stored = self.world.etcd.record.term, self.store.durable.cluster
         if stored and stored.has_claim and stored.record.term == term:
-            return self.disk  # the swap may still be applied, even if the secondary has died
+            return self.disk  # the compare-and-swap may still be applied, even if the secondary has died
         hello = self.secondary.connections.hello if self.secondary else None
         return self.secondary.acked if self.secondary and hello and hello.term == term else None
 

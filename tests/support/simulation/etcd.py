@@ -21,7 +21,7 @@ class Etcd:
         self.frozen: Problem | None = None
         self.quorum = True
         self.delay = 0.0  # s until a write that is sent now is applied
-        self.pending = 0  # swaps that were sent, and are not applied yet
+        self.pending = 0  # compare-and-swaps that were sent, and are not applied yet
 
     @property
     def record(self) -> ClusterRecord:
@@ -39,22 +39,22 @@ class Etcd:
     def matches(self, old: ClusterRecord) -> bool:
         return old == self.record
 
-    def write(self, action: a.Swap | a.UpdateSpec | a.Freeze, applied: Callable[[], object]) -> None:
+    def write(self, action: a.CompareAndSwap | a.UpdateSpec | a.Freeze, applied: Callable[[], object]) -> None:
         def apply() -> None:
             if not self.quorum and self._loop.rng.random() < 0.9:
                 self._loop.after(1, apply)  # it may be committed when the quorum returns
                 return
-            self.pending -= isinstance(action, a.Swap)
+            self.pending -= isinstance(action, a.CompareAndSwap)
             if self.quorum:
                 self._apply(action)
                 applied()
 
-        self.pending += isinstance(action, a.Swap)
+        self.pending += isinstance(action, a.CompareAndSwap)
         self._loop.after(self.delay + 10 * LATENCY, apply)
 
-    def _apply(self, action: a.Swap | a.UpdateSpec | a.Freeze) -> None:
+    def _apply(self, action: a.CompareAndSwap | a.UpdateSpec | a.Freeze) -> None:
         match action:
-            case a.Swap(_, old, new) if self.matches(old) and not self.frozen:
+            case a.CompareAndSwap(_, old, new) if self.matches(old) and not self.frozen:
                 self.history.append(new)
                 owner, standby = self.hosts[new.owner].name, self.hosts[new.standby].name if new.standby else "none"
                 self._loop.publish(f"etcd: term {new.term}, owner {owner}, standby {standby} ({new.cause})")

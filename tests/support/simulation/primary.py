@@ -268,7 +268,7 @@ class Engine(Process):
 
     def crash(self) -> None:
         self.detach()
-        self.host.supervisor = Supervisor(self, m.EngineLost(UUID, m.GuestCondition.RELEASED, "the engine has died"))
+        self.host.supervisor = Supervisor(self, m.EngineLost(UUID, m.GuestCondition.RUNNING, "the engine has died"))
 
     def on_exit(self, status: ExitStatus) -> None:
         self.store_exit(status)

@@ -57,7 +57,7 @@ PAIR = (
 CLUSTER = (
     Fault(6, "switchover-to {host}"),
     Fault(4, "etcd-takes {seconds}", "etcd-takes 0"),
-    Fault(  # a secondary restarts while the swap of its claim is in flight, and the old engine reconnects
+    Fault(  # a secondary restarts while the compare-and-swap of its claim is in flight, and the old engine reconnects
         2,
         "freeze {running} agent; etcd-takes {seconds}; cut {running} - all replication; wait 3; "
         "kill {host} secondary; etcd-takes 0; reconnect {running} - all replication",

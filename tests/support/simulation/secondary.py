@@ -105,7 +105,7 @@ class Secondary(Process):
         self.detector.on_message(self.loop.now)
         self.connections.peer = peer
         if isinstance(message, m.EngineLost):
-            self.handle(ev.EngineLostReceived(session, released=True, detail=message.detail, now_ns=self.loop.now))
+            self.handle(ev.EngineLostReceived(session, running=True, detail=message.detail, now_ns=self.loop.now))
             return
         self.handle(ev.MessageReceived(session))
         match message:

@@ -61,8 +61,8 @@ def protect(rig: Rig, running: RunningGuest, *, name: str = "primary", faults: s
     return primary
 
 
-def wait_vouching(client: Client) -> None:
-    """Wait until the secondary VM vouches for the client's replies."""
+def wait_output_acks(client: Client) -> None:
+    """Wait until the secondary VM matches the client's replies."""
     began = time.monotonic()
 
     def is_prompt() -> bool:
@@ -70,7 +70,7 @@ def wait_vouching(client: Client) -> None:
         return last[-1].at - last[0].at < COLO_INTERVAL
 
     until(is_prompt, "replies without a checkpoint", PROTECT_LIMIT)
-    log(f"vouching after {time.monotonic() - began:.0f} s")
+    log(f"output acks after {time.monotonic() - began:.0f} s")
 
 
 def latency(client: Client, count: int) -> float:
@@ -130,11 +130,11 @@ def check_normal_guest(host: Machine) -> None:
 
 
 @pytest.mark.loses_host
-def test_secondary_vm_vouches_and_is_promoted_to_a_normal_guest(
+def test_secondary_vm_acks_output_and_is_promoted_to_a_normal_guest(
     rig: Rig, wire: Wire, record_property: Callable[[str, object], None]
 ) -> None:
-    """Replies need no checkpoint, a new connection causes one, and the host is lost while the VM vouches. The promoted
-    guest then reboots with its own kernel from a consistent disk, and shuts down.
+    """Replies need no checkpoint, a new connection causes one, and the host is lost while the VM's output matches. The
+    promoted guest then reboots with its own kernel from a consistent disk, and shuts down.
     """
 
     def report(name: str, value: object) -> None:
@@ -146,7 +146,7 @@ def test_secondary_vm_vouches_and_is_promoted_to_a_normal_guest(
     running = rig.create(GUEST)
     primary = protect(rig, running)
     with closing(Client(wire)) as client:
-        wait_vouching(client)
+        wait_output_acks(client)
         before = status(rig, running, primary)
         report("COLO latency (s)", colo := round(latency(client, REQUESTS), 3))
         after = status(rig, running, primary)
@@ -158,14 +158,14 @@ def test_secondary_vm_vouches_and_is_promoted_to_a_normal_guest(
         assert colo < COLO_INTERVAL / 2
 
         diverge(wire)
-        wait_vouching(client)
+        wait_output_acks(client)
         before, after = after, status(rig, running, primary)
         assert after["acked_epoch"] > before["acked_epoch"]
         assert after["colo"]["divergences"]["new-connection"] > before["colo"]["divergences"].get("new-connection", 0)
         report("rollback (s)", round(after["colo"]["rollback_ns"] / 1e9, 1))
 
         vm = domid(rig.b, VM)
-        wait_vouching(client)
+        wait_output_acks(client)
         report("outage (s)", round(fail_over(rig, wire, client), 1))
         assert domid(rig.b, GUEST.name) == vm, "the checkpoint was promoted"
     check_normal_guest(rig.b)
@@ -202,7 +202,7 @@ def test_loss_of_vm_secondary_and_either_host_keeps_the_connection(
     running = rig.create(GUEST)
     primary = protect(rig, running)
     with closing(Client(wire)) as client:
-        wait_vouching(client)
+        wait_output_acks(client)
         colo = latency(client, PROMPT)
         rig.b.ssh(f"xl destroy {VM}", timeout=FAILOVER_LIMIT, check=False)  # the secondary may finish that first
         remus = latency(client, 1)
@@ -211,21 +211,23 @@ def test_loss_of_vm_secondary_and_either_host_keeps_the_connection(
         assert colo < remus
         record_property("latency (s)", f"{colo:.2f} in COLO mode and {remus:.2f} after the fallback")
 
-        wait_vouching(client)
+        wait_output_acks(client)
         orphan = domid(rig.b, VM)
         secondary.kill()
         secondary = rig.secondary(name="second", environment={"CHECKPOINTD_FAULTS": "xl.vm-disk-moved=kill"})
-        # Until then replies are prompt without a vouch, because output is not buffered during the full sync.
+        # Until then replies are prompt without an output ack, because output is not buffered during the full sync.
         wait_until(lambda: rig.b.ssh(f"xl domid {VM}", check=False).out.strip() not in ("", str(orphan)), "a new VM")
-        wait_vouching(client)
+        wait_output_acks(client)
         assert len(overlay_devices(rig.b)) == 1
 
-        # A new primary, which stops in the first transfer after the VM has vouched.
+        # A new primary, which stops in the first transfer after an output ack.
         assert primary.end() == 0
-        primary = protect(rig, running, name="stopping", faults="primary.after-vouched-release@20>send.frame=stop")
+        primary = protect(rig, running, name="stopping", faults="primary.after-early-release@20>send.frame=stop")
         is_stopped, replies = f"grep -q '^State:.T' /proc/{primary.pid}/status", len(client.replies)
         # A periodic checkpoint may stop it before the new connection does.
-        wait_until(lambda: len(client.replies) > replies + 40 or not rig.a.ssh(is_stopped, check=False).code, "a vouch")
+        wait_until(
+            lambda: len(client.replies) > replies + 40 or not rig.a.ssh(is_stopped, check=False).code, "an output ack"
+        )
         vm = domid(rig.b, VM)
         wire.run("bash", "-c", f"timeout 1 bash -c ': </dev/tcp/{ADDRESS}/{SERVICE_PORT}'; true")
         rig.a.ssh(f"until {is_stopped}; do sleep 0.5; done", timeout=FAILOVER_LIMIT)
@@ -245,17 +247,17 @@ def test_loss_of_vm_secondary_and_either_host_keeps_the_connection(
         with Rig(rig.b, rig.a) as reverse:
             reverse.secondary(name="reverse")
             protect(reverse, reverse.running(rig.b, GUEST, reverse.console(rig.b, GUEST.name)), name="reverse-primary")
-            wait_vouching(client)
+            wait_output_acks(client)
             vm = domid(rig.a, VM)
             diverge(wire)
             fail_over(reverse, wire, client)
-            # The VM completes its rollback within the heartbeat timeout, and may then vouch for a reply that was
+            # The VM completes its rollback within the heartbeat timeout, and may then match a reply that was
             # mirrored before the loss. So either copy is correct.
             record_property("promoted", "secondary VM" if domid(rig.a, GUEST.name) == vm else "checkpoint")
 
 
 @pytest.mark.loses_host
-def test_checkpoint_is_promoted_if_the_vm_has_not_vouched(rig: Rig, wire: Wire) -> None:
+def test_checkpoint_is_promoted_if_the_vm_has_not_acked_output(rig: Rig, wire: Wire) -> None:
     """The guest sends nothing while it is protected. Its VM is destroyed at the failover, and a new domain is built."""
     rig.make_volumes()
     rig.secondary()
@@ -274,6 +276,6 @@ def test_checkpoint_is_promoted_if_the_vm_has_not_vouched(rig: Rig, wire: Wire) 
         connection.sendall(b"\n")
         assert replies.readline() == b"2\n"
     wait_disk_io(there, time.monotonic(), FAILOVER_LIMIT)
-    assert domid(rig.b, GUEST.name) != vm, "a VM that had not vouched was promoted"
+    assert domid(rig.b, GUEST.name) != vm, "a VM whose output was not acknowledged was promoted"
     assert not rig.state(rig.b, VM)
     check_normal_guest(rig.b)

@@ -27,13 +27,13 @@ WAITS = {
     "domain": "web",
     "state": "failed",
     "since": 0,
-    "confirmable": True,
+    "can_force": True,
     "peer": "192.0.2.1",
     "committed_epoch": 7,
     "epoch_age_ns": 9_000_000_000,
     "last_heartbeat_age_ns": 8_000_000_000,
 }
-SERVED = WAITS | {"confirmable": False, "state": "standby"}
+SERVED = WAITS | {"can_force": False, "state": "standby"}
 
 
 class Shell(OwnedHost):
@@ -55,7 +55,7 @@ class Shell(OwnedHost):
         listed = [domain | {"host_dir": str(self.state_dir)} for domain in domains]
         handlers: dict[str, Callable[..., Any]] = {
             "status": lambda: {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"unsafe": []},
-            **{command: partial(handle, command) for command in ("failover", "release", "standalone")},
+            **{command: partial(handle, command) for command in ("failover", "evict", "standalone")},
         }
         server = self._stack.enter_context(ControlServer(self.state_dir, f"{role}-1", handlers))
         self.register(role, str(server.path))
@@ -121,7 +121,7 @@ def test_failover_from_disks_promotes_only_after_the_secondary_has_released_them
     assert shell.run("failover", "web", "--force") != 0
     shell.refuses = False
     assert shell.run("failover", "web", "--force") == 0
-    assert (shell.commands, shell.record.owner) == ([("release", False, Side.PEER)], Side.LOCAL)
+    assert (shell.commands, shell.record.owner) == ([("evict", False, Side.PEER)], Side.LOCAL)
 
 
 def test_override_on_the_wrong_host_names_the_right_command(shell: Shell) -> None:
@@ -167,4 +167,4 @@ def test_discard_on_a_secondary_drops_the_replica_of_memory(shell: Shell) -> Non
     shell.daemon("secondary", WAITS)
     assert shell.run("discard", "web", "--yes") == 0
     assert "the replica of its memory, epoch 7" in shell.output
-    assert shell.commands == [("release", True, Side.PEER)]
+    assert shell.commands == [("evict", True, Side.PEER)]

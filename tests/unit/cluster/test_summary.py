@@ -170,7 +170,7 @@ def test_summary_with_outdated_state_uses_newest_adopted_record() -> None:
 
 
 @pytest.mark.parametrize("obstacle", [{"etcd": NO_QUORUM}, {"frozen": FULL}])
-def test_cluster_that_cannot_swap_is_not_protected(obstacle: dict[str, Any]) -> None:
+def test_cluster_that_cannot_change_records_is_not_protected(obstacle: dict[str, Any]) -> None:
     cluster = summary(**obstacle)
     assert (cluster.guests[0].state, cluster.protected, cluster.health) == ("protected", False, "critical")
     assert "can fail over" in " ".join(cluster_status.page(cluster))
@@ -226,10 +226,10 @@ def test_page_before_sync_has_started_shows_no_progress() -> None:
     assert cluster_status.page(cluster)[2].endswith("Copying to beta.")
 
 
-def test_page_with_colo_guest_shows_mode_and_no_lag_behind_a_vouching_vm() -> None:
+def test_page_with_colo_guest_shows_mode_and_no_lag_behind_a_matching_vm() -> None:
     colo = ColoStatus(mode="colo", released_by_comparison=99, released_by_checkpoint=1)
-    vouching = ReplicaStatus(uuid=UUID, state="standby", since=0, copy_to_promote="secondary-vm")
-    assert cluster_status.page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), vouching)))[1:] == [
+    matching = ReplicaStatus(uuid=UUID, state="standby", since=0, copy_to_promote="secondary-vm")
+    assert cluster_status.page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), matching)))[1:] == [
         "GUEST  STATE      HOST   STANDBY  LAG  MODE  COMPARED  DETAIL",
         "web    protected  alpha  beta     -    colo  99%",
     ]

@@ -51,11 +51,11 @@ def encode(cache: PageCache, sent: bytes) -> tuple[bytes, DeltaResult]:
 
 
 class Base:
-    """The secondary's pages: an image and an optional overlay."""
+    """The secondary's pages: an image and an optional pre-copy buffer."""
 
     def __init__(self, pages: dict[int, bytes], over: dict[int, bytes] | None = None) -> None:
         self.image, self.populated = self._lay(pages)
-        self.overlay = None if over is None else self._lay(over)
+        self.precopy = None if over is None else self._lay(over)
 
     @staticmethod
     def _lay(pages: dict[int, bytes]) -> tuple[bytearray, Bitmap]:
@@ -67,7 +67,7 @@ class Base:
 
     def decode_delta(self, body: bytes, length: int) -> bytes | str:
         out = bytearray(length)
-        over = None if self.overlay is None else (address_of(self.overlay[0]), self.overlay[1])
+        over = None if self.precopy is None else (address_of(self.precopy[0]), self.precopy[1])
         fault = decode_delta(body, out, NR_PFNS, (address_of(self.image), self.populated), over)
         return bytes(out) if fault is None else fault
 
@@ -98,7 +98,7 @@ def test_resent_page_is_encoded_as_delta(cache: PageCache) -> None:
     assert Base(before).decode_delta(body, len(page_data(after))) == page_data(after)
 
 
-def test_decode_prefers_overlay_to_image(cache: PageCache) -> None:
+def test_decode_prefers_precopy_buffer_to_image(cache: PageCache) -> None:
     old, new = noise(1), with_words(noise(1), {5: 5})
     newest = {7: with_words(new, {6: 6})}
     encode(cache, page_data({7: new}))

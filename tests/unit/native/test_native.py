@@ -399,9 +399,9 @@ def test_image_matches_oracle_after_any_operations(steps: list[tuple[str, list]]
             for pfn in items:
                 image.oracle.pop(pfn, None)
         else:
-            overlay, overlaid = fill * NR_PFNS, bitmap_of(NR_PFNS, set(items))
-            address = native.address_of(overlay)
-            native.merge(image.address, address, NR_PFNS, overlaid, image.populated)
+            precopy, precopied = fill * NR_PFNS, bitmap_of(NR_PFNS, set(items))
+            address = native.address_of(precopy)
+            native.merge(image.address, address, NR_PFNS, precopied, image.populated)
             image.oracle |= dict.fromkeys(items, fill)
         image.check()
 

@@ -104,7 +104,7 @@ STEPS = st.one_of(
     st.tuples(st.just("put"), st.integers(0, MOST)),  # twice, to keep the ring mostly full
     st.tuples(st.just("take"), st.integers(1, 20)),
     st.tuples(st.just("release"), st.integers(-3, 1)),  # counted from the open epoch
-    st.tuples(st.sampled_from(("vouch", "vouch-previous", "vouch-next")), st.integers(0, 5)),
+    st.tuples(st.sampled_from(("output-ack", "output-ack-previous", "output-ack-next")), st.integers(0, 5)),
     st.tuples(st.sampled_from(("close", "plug", "unplug")), st.just(0)),
 )
 
@@ -114,7 +114,7 @@ def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> No
     """The list has (epoch, frame, number) for each buffered frame, with epoch 0 for those sent while unplugged."""
     ring, listed = Ring(limit), list[tuple[int, bytes, int]]()
     mirror, mirrored = ring.open_mirror(), list[MirrorRecord]()
-    newest = vouched = (0, 0)  # epoch and number
+    newest = output_acked = (0, 0)  # epoch and number
     plugged, epoch, released, dropped, left = False, 1, 0, 0, 0
     for number, (step, value) in enumerate(steps):
         match step:
@@ -130,17 +130,17 @@ def test_ring_matches_list_model(limit: int, steps: list[tuple[str, int]]) -> No
                     listed.append((epoch, frame, newest[1]) if plugged else (0, frame, 0))
             case "take":
                 for _ in range(value):
-                    is_vouched = bool(listed) and 0 < listed[0][0] == vouched[0] and listed[0][2] <= vouched[1]
-                    free = listed.pop(0)[1] if is_vouched or (listed and listed[0][0] <= released) else None
+                    is_acked = bool(listed) and 0 < listed[0][0] == output_acked[0] and listed[0][2] <= output_acked[1]
+                    free = listed.pop(0)[1] if is_acked or (listed and listed[0][0] <= released) else None
                     left += free is not None
                     assert ring.take() == free
             case "release":
                 lib.ck_packet_ring_release(ring.state, max(0, epoch + value))
                 released = max(released, min(epoch - 1, epoch + value))
-            case "vouch" | "vouch-previous" | "vouch-next":
-                named = (epoch + (step == "vouch-next") - (step == "vouch-previous"), value)
+            case "output-ack" | "output-ack-previous" | "output-ack-next":
+                named = (epoch + (step == "output-ack-next") - (step == "output-ack-previous"), value)
                 lib.ck_packet_ring_release_frames(ring.state, *named)
-                vouched = max(vouched, named) if named <= newest else vouched
+                output_acked = max(output_acked, named) if named <= newest else output_acked
             case "close":
                 assert lib.ck_packet_ring_close_epoch(ring.state) == epoch
                 plugged, epoch = True, epoch + 1

@@ -24,7 +24,7 @@ ALERTS = dict(re.findall(r"- alert: (\w+)\n.*?#([\w-]+)\"", (DEPLOY / "prometheu
 STATES = [*map(str, [*PrimaryState, *SecondaryState, *GuestState])]
 # Reasons for routine or transient states, and alarms about faults that the daemons recover from.
 NO_ACTION = {
-    *("guest-restarted", "released", "unknown-session", "fenced-after-end", "stop-requested", "later-term"),
+    *("guest-restarted", "evicted", "unknown-session", "fenced-after-end", "stop-requested", "later-term"),
     *("peer-restarted", "peer-reconnected", "peer-timeout-raised"),
     *("no-replica", "replica-invalidated"),
     *("claim-won", "detached", "promotion-cancelled", "term-ended"),

@@ -100,7 +100,7 @@ def test_kind_values_match_specification() -> None:
         "COLO_REQUEST": 0x0A,
         "COLO_REPORT": 0x4E,
         "MIRROR": 0x8D,
-        "VOUCH": 0xC3,
+        "OUTPUT_ACK": 0xC3,
     }
 
 

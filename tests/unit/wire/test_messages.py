@@ -382,7 +382,7 @@ def test_decode_invalid_reason_names_field(field: str, payload: bytes) -> None:
     ],
 )
 def test_decode_invalid_engine_lost_names_field(field: str, change: dict[str, object]) -> None:
-    good = {"uuid": INFO.uuid, "guest": "released", "detail": ""}
+    good = {"uuid": INFO.uuid, "guest": "running", "detail": ""}
     assert fault(Kind.ENGINE_LOST, json.dumps({**good, **change}).encode()) == f"ENGINE_LOST.{field}"
 
 
@@ -477,7 +477,7 @@ GOOD: dict[Kind, Message] = {
     Kind.HELLO: HELLO,
     Kind.INVALIDATE: Invalidate("why", keep_pages=True),
     Kind.END: End(EndReason.POWEROFF),
-    Kind.ENGINE_LOST: EngineLost(INFO.uuid, GuestCondition.RELEASED, "killed by signal 9"),
+    Kind.ENGINE_LOST: EngineLost(INFO.uuid, GuestCondition.RUNNING, "killed by signal 9"),
     Kind.HELLO_ACK: HELLO_ACK,
     Kind.REFUSED: Refused(SESSION, TERM, "busy", "text"),
     Kind.MISSING: Missing(0, 0, ((0, 3), (9, 9))),

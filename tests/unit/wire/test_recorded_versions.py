@@ -10,7 +10,7 @@ import pytest
 from checkpointd.devices.net.packet_mirror import decode_records
 from checkpointd.native import DigestKey
 from checkpointd.wire import messages, versions
-from checkpointd.wire.frames import Channel, FrameError, Kind, Vouch, check_digest, unpack_message
+from checkpointd.wire.frames import Channel, FrameError, Kind, OutputAck, check_digest, unpack_message
 from checkpointd.wire.versions import AddedField, VersionRange
 from tests.support.protocol_frames import CONTROL, RECORDINGS, SEED, SESSION, TERM, frames
 
@@ -33,8 +33,8 @@ def test_recorded_frames_of_every_kind_are_read(version: int) -> None:
     for name, texts in recorded(version).items():
         header, payload = unpack_message([bytes.fromhex(text) for text in texts], Kind[name].channel)
         assert (header.kind.name, header.version, header.session, header.term) == (name, version, SESSION, TERM)
-        if header.kind is Kind.VOUCH:
-            assert Vouch.unpack(header, payload) == Vouch(12, 9, 4)
+        if header.kind is Kind.OUTPUT_ACK:
+            assert OutputAck.unpack(header, payload) == OutputAck(12, 9, 4)
         elif header.kind is Kind.MIRROR:
             assert [record.data for record in decode_records(bytes(payload))] == [b"frame"]
         elif header.kind.channel in (Channel.BULK_TO_PRIMARY, Channel.BULK_TO_SECONDARY):

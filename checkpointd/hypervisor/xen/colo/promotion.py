@@ -17,7 +17,7 @@ from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net import isolated_port
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
-from checkpointd.hypervisor.xen.colo.rollback import release_domain
+from checkpointd.hypervisor.xen.colo.rollback import end_rollbacks
 from checkpointd.hypervisor.xen.core.devices import devices_of, interfaces
 from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
@@ -69,7 +69,7 @@ class VmHost:
                 hotplug.move_to_volume(records, domid, uuid, name, disk.name, target)
                 failpoints.point("xl.vm-disk-moved")
             overlay.disconnect()
-            release_domain(self.libs, domid)
+            end_rollbacks(self.libs, domid)
             for vif in interfaces(devices):
                 isolated_port.connect(vif)
             failpoints.point("xl.vm-connected")

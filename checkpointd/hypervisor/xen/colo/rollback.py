@@ -224,7 +224,7 @@ class DomainRollback:
         return check(rc, f"Cannot {action} of domain {self._domid}")
 
 
-def release_domain(libs: Any, domid: int) -> None:
+def end_rollbacks(libs: Any, domid: int) -> None:
     """Make a domain that has been rolled back an ordinary one: disable its dirty log, and give it libxl's memory limit.
     Call this before it is promoted, also from a later process. Idempotent. Raises HypervisorError.
     """

@@ -145,13 +145,13 @@ class XenSecondaryVm:
         failpoints.point("xl.finished")
         host.failover_log.advance(uuid, FailoverPhase.FINISHED)
         self._phase = FailoverPhase.FINISHED
-        failpoints.point("xl.before-release")
+        failpoints.point("xl.before-unpause")
         host.incoming_files.remove(uuid)
         failpoints.point("xl.incoming-removed")
         if not paused:
             garp.announce(host.domains, self._domid)
             self._domain.unpause()
-        failpoints.point("xl.after-release")
+        failpoints.point("xl.after-unpause")
         return replace(info, domid=self._domid)
 
     def close(self) -> None:

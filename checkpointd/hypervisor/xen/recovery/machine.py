@@ -405,7 +405,7 @@ class SupervisorMachine:
         # STRANDED leads to fencing, and a guest can suspend itself at any time. So a suspend counts only while the dead
         # engine may be its cause.
         by_engine = not self._cleaned or self._late_until is not None
-        guest = GuestCondition.STRANDED if self._frozen or (suspended and by_engine) else GuestCondition.RELEASED
+        guest = GuestCondition.STRANDED if self._frozen or (suspended and by_engine) else GuestCondition.RUNNING
         remarks = [SELF_SUSPENDED] if suspended and not by_engine else []
         return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
 

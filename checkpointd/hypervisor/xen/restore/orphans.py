@@ -284,13 +284,13 @@ class FailoverResumer:
                 record.uuid,
             )
         self._failover_log.advance(record.uuid, FailoverPhase.FINISHED)
-        failpoints.point("xl.before-release")
+        failpoints.point("xl.before-unpause")
         self._incoming_files.remove(record.uuid)
         failpoints.point("xl.incoming-removed")
         if not record.paused:
             garp.announce(self._domains, found.domid)
             self._domains.unpause(found.domid)
-            failpoints.point("xl.after-release")
+            failpoints.point("xl.after-unpause")
             if any(one.domid == found.domid and one.paused for one in self._domains.all_of(record.uuid)):
                 raise HypervisorError(
                     f"Domain {found.domid} ({found.name}) is still paused by another process. "

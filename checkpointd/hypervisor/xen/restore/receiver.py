@@ -320,7 +320,7 @@ class XlReceiver:
 
     def finish(self) -> int:
         """Close xl's input, so that it finishes the domain as of the last sealed epoch, and return the domid. The
-        domain stays paused until release(). On HypervisorError, call abort().
+        domain stays paused until unpause(). On HypervisorError, call abort().
         """
         assert self._process is not None, "start() was called"
         assert self.domid is not None, "hold() was called"
@@ -358,7 +358,7 @@ class XlReceiver:
         return next((found for found in here if found.domid == self.domid), None)
 
     def shrink(self, gone: Iterable[Sequence[int]], left: int) -> None:
-        """Free the pages that the guest has ballooned out. Call this between finish() and release().
+        """Free the pages that the guest has ballooned out. Call this between finish() and unpause().
 
         `gone`: batches of pfns that were ballooned out after they were sent. While they are allocated, the guest cannot
         grow again. `left`: the guest's current page count. xl takes the balloon target from the older configuration, so
@@ -377,7 +377,7 @@ class XlReceiver:
                 error,
             )
 
-    def release(self) -> None:
+    def unpause(self) -> None:
         """Remove the extra pause. The guest runs unless another process has paused it too. Raises HypervisorError."""
         assert self.domid is not None, "hold() was called"
         self._refuse_others()

@@ -168,11 +168,11 @@ class FakeCluster:
             pass
         elif old.standby is None:
             if others:
-                self.store.swap(uuid, old, old.next(old.owner, spec.move_to or others[0], Cause.STANDBY))
+                self.store.compare_and_swap(uuid, old, old.next(old.owner, spec.move_to or others[0], Cause.STANDBY))
         elif old.standby not in usable or spec.move_to not in (None, old.standby) or seen.spec.options != spec.options:
-            self.store.swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
+            self.store.compare_and_swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
         elif spec.move_to or old.owner not in usable:
-            self.store.swap(uuid, old, old.next(old.standby, None, Cause.SWITCHOVER))
+            self.store.compare_and_swap(uuid, old, old.next(old.standby, None, Cause.SWITCHOVER))
 
 
 @pytest.fixture(scope="module")
@@ -432,7 +432,7 @@ def test_commands_when_frozen_or_without_etcd_change_nothing(protected: FakeClus
     protected.store.client.transaction(
         (), [put(frozen_key(WEB.uuid), codec.dumps(problems.forced("web")))], cluster_id=None
     )
-    protected.refuses("switchover web", 22, "cluster recover")
+    protected.refuses("switchover web", 22, "cluster rebuild")
     protected.store.freeze(problems.forced("web"))
     for line in CHANGES:
         protected.refuses(line, 22, "The cluster is frozen")

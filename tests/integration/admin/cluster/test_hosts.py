@@ -131,9 +131,9 @@ def test_join_to_restored_etcd_is_refused_and_member_keeps_its_pin(site: Site) -
     site.server.save_snapshot(site.directory / "backup")
     site.server.rebuild(site.directory / "backup")
     code, output = site.join("gamma")
-    assert (code, "cluster recover" in output) == (22, True)
+    assert (code, "cluster rebuild" in output) == (22, True)
     before = Membership.load(site.directory / "beta")
-    assert "cluster recover" in site.join("beta")[1]
+    assert "cluster rebuild" in site.join("beta")[1]
     assert Membership.load(site.directory / "beta") == before
 
 
@@ -197,19 +197,19 @@ def test_removed_dead_standby_cannot_fail_over_and_can_leave(site: Site) -> None
     with site.store("beta") as beta:
         record = beta.read().guests[UUID].record
         with pytest.raises(ClusterError, match="not a member"):
-            beta.swap(UUID, record, record.next(beta.membership.host, None, Cause.FAILOVER))
+            beta.compare_and_swap(UUID, record, record.next(beta.membership.host, None, Cause.FAILOVER))
     with site.store("alpha") as alpha:
-        alpha.swap(UUID, record, record.next(record.owner, None, Cause.STANDBY))
+        alpha.compare_and_swap(UUID, record, record.next(record.owner, None, Cause.STANDBY))
     assert site.run("beta", "leave")[0] == 0
 
 
-def test_remove_fails_if_host_wins_swap_after_check(site: Site) -> None:
+def test_remove_fails_if_host_wins_cas_after_check(site: Site) -> None:
     site.add_guest("alpha", "beta")
     with site.store("alpha") as alpha:
 
         def fails_over(host: Host) -> bool:
             record = alpha.read().guests[UUID].record
-            alpha.swap(UUID, record, record.next(host.id, None, Cause.FAILOVER))
+            alpha.compare_and_swap(UUID, record, record.next(host.id, None, Cause.FAILOVER))
             return False
 
         with pytest.raises(ClusterError, match="beta owns web1"):

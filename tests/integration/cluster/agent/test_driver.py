@@ -177,7 +177,7 @@ def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: C
     ]
     until(lambda: beta.has_event("host-down"), "the loss of alpha")
     text = beta.metrics.text()
-    assert 'checkpointd_cluster_swaps_total{cause="failover",result="won",role="agent"} 1.0' in text
+    assert 'checkpointd_cluster_record_changes_total{cause="failover",result="won",role="agent"} 1.0' in text
     assert 'checkpointd_cluster_host_up{host="alpha",role="agent"} 0.0' in text
 
     cluster.lost.clear()
@@ -230,7 +230,7 @@ def test_freeze_record_written_since_last_read_is_not_taken_for_restore(cluster:
     uuid = alpha.protect(1)
     until(lambda: alpha.has_event("protect"), "the first term")
     old = alpha.store.read().guests[uuid].record
-    forced = alpha.store.swap(uuid, old, old.next(alpha.host.id, None, Cause.FORCED))
+    forced = alpha.store.compare_and_swap(uuid, old, old.next(alpha.host.id, None, Cause.FORCED))
     alpha.local.guests[uuid] = replace(alpha.local.guests[uuid], stored=StoredRecord(alpha.host.id, forced))
     wake_agent(alpha.options.run_dir)
     until(lambda: alpha.agent.summary().guests[0].term == forced.term, "a new read")
@@ -243,7 +243,7 @@ def test_freeze_record_missing_from_etcd_is_written_and_recorded(cluster: Cluste
     alpha, beta, _ = cluster.start()
     uuid = alpha.protect(1)
     record = alpha.wait_protected(uuid)
-    alpha.store.swap(uuid, record, replace(record, term=1))
+    alpha.store.compare_and_swap(uuid, record, replace(record, term=1))
     alpha.call("wake")
     until(lambda: beta.has_event("frozen"), "the freeze")
 

@@ -105,14 +105,14 @@ class Site:
     def manage(self) -> None:
         self.a.do(a.Adopt(UUID, self.record, None))
 
-    def swap(self, owner: Member, standby: Member | None, cause: Cause) -> None:
+    def compare_and_swap(self, owner: Member, standby: Member | None, cause: Cause) -> None:
         self.record = self.record.next(owner.id, standby.id if standby else None, cause)
         owner.do(a.StoreIntent(UUID, self.record.term), a.Adopt(UUID, self.record, standby.host if standby else None))
 
     def protect(self, owner: Member, standby: Member) -> None:
         standby.start_secondary()
         assert standby.local.prepare_standby(self.spec, owner.host) is None
-        self.swap(owner, standby, Cause.STANDBY)
+        self.compare_and_swap(owner, standby, Cause.STANDBY)
         standby.do(a.Adopt(UUID, self.record, owner.host))
         owner.do(a.StartEngine(UUID, self.spec))
         assert owner.guest.engine is not None
@@ -194,7 +194,7 @@ def test_domain_that_a_restarted_engine_pauses_for_its_handover_is_held(site: Si
     owner.local.hypervisor.resume(owner.local.hypervisor.find(uuid=UUID))  # as if the engine had died before the pause
     owner.do(a.StartEngine(UUID, site.spec))
     owner.wait(lambda guest: guest.domain is DomainState.PAUSED)
-    site.swap(owner, None, Cause.STANDBY)
+    site.compare_and_swap(owner, None, Cause.STANDBY)
     owner.do(a.StopEngine(UUID))
     assert owner.guest.held
 
@@ -212,7 +212,7 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     assert standby.guest.replica is not None
     assert (standby.guest.replica.state, standby.observe().secondary_ready) == (ReplicaState.UNRESPONSIVE, False)
     assert owner.guest.engine == EngineReport(state=EngineState.UNRESPONSIVE)
-    site.swap(owner, None, Cause.STANDBY)
+    site.compare_and_swap(owner, None, Cause.STANDBY)
     owner.do(a.StopEngine(UUID))
     stopped = owner.guest
     assert (stopped.engine, stopped.output_blocked) == (None, True)
@@ -241,7 +241,7 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     assert "is not started" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
     assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, None, False)
 
-    site.swap(host, None, Cause.BOOT)
+    site.compare_and_swap(host, None, Cause.BOOT)
     host.do(a.BootGuest(UUID, site.spec), a.BootGuest(UUID, site.spec))
     assert site.read() == "durable"
 
@@ -264,9 +264,9 @@ def test_reboot_is_never_reported_as_absent_and_poweroff_until_next_boot(site: S
     host.wait(rebooted)
     site.send("poweroff")
     host.wait(lambda guest: guest.domain is DomainState.ABSENT)
-    site.swap(host, None, Cause.STANDBY)
+    site.compare_and_swap(host, None, Cause.STANDBY)
     assert host.guest.end is EndReason.POWEROFF
-    site.swap(host, None, Cause.BOOT)
+    site.compare_and_swap(host, None, Cause.BOOT)
     assert host.guest.end is None
 
 

@@ -90,7 +90,7 @@ def next_record(mirror: socket.socket) -> MirrorRecord:
             return record
 
 
-def test_mirror_has_input_and_output_once_and_vouched_prefix_is_released(
+def test_mirror_has_input_and_output_once_and_acked_prefix_is_released(
     output: NetworkOutput, mirror: socket.socket, guest: socket.socket, client: socket.socket
 ) -> None:
     client.send(to_guest(b"request"))

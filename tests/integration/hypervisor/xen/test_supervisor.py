@@ -57,7 +57,7 @@ def plug_output(host: PrimaryHost, engine: subprocess.Popen[str], *, may_unplug:
 def wait_released(rig: Rig) -> None:
     """Wait for three reports that the guest runs. While the engine exits, any number of others may precede them."""
     until(
-        lambda: sum(message.guest is GuestCondition.RELEASED for message in received(rig, EngineLost)) >= 3,
+        lambda: sum(message.guest is GuestCondition.RUNNING for message in received(rig, EngineLost)) >= 3,
         "reports that the guest runs",
     )
 
@@ -234,7 +234,7 @@ def test_engine_lost_is_repeated_until_new_engine_starts(rig: Rig, host: Primary
     engine.kill()
     wait_released(rig)
     message = received(rig, EngineLost)[-1]
-    assert message == EngineLost(UUID, GuestCondition.RELEASED, message.detail)
+    assert message == EngineLost(UUID, GuestCondition.RUNNING, message.detail)
     assert f"engine {engine.pid} died, destroyed ioreq server {SERVER}" in message.detail
     assert "resumed the guest" in message.detail
 
@@ -338,7 +338,7 @@ def test_guest_being_saved_is_left_to_the_saver(rig: Rig, host: PrimaryHost) -> 
     assert not host.domain.has(f"ioreq-{SERVER}")
     assert host.domain.has("suspended")
     assert host.domain.has("log")
-    assert received(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "its host must not be fenced meanwhile"
+    assert received(rig, EngineLost)[-1].guest is GuestCondition.RUNNING, "its host must not be fenced meanwhile"
     host.domain.set("requested")  # the saver requests a suspend, and owns the guest once that is acknowledged
     until(lambda: engine_state.load(host.run_dir, DOMID) is None, "removal of the state")
     assert not host.domain.has("requested")
@@ -365,7 +365,7 @@ def test_failed_cleanup_is_retried_and_reported(rig: Rig, host: PrimaryHost) -> 
     assert engine_state.load(host.run_dir, DOMID) is not None
     (host.domain.directory / "fail-suspended").unlink()
     until(host.recovered, "recovery")
-    until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")
+    until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RUNNING, "the guest runs")
 
 
 def test_undestroyable_ioreq_server_is_reported_as_stranded(rig: Rig, host: PrimaryHost) -> None:
@@ -378,4 +378,4 @@ def test_undestroyable_ioreq_server_is_reported_as_stranded(rig: Rig, host: Prim
     )
     assert {message.guest for message in received(rig, EngineLost)} == {GuestCondition.STRANDED}
     (host.domain.directory / f"fail-ioreq-{SERVER}").unlink()
-    until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RELEASED, "the guest runs")
+    until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RUNNING, "the guest runs")

@@ -94,8 +94,8 @@ class ClusterSite(Site):
             self._destroy_one(processes)
         elif "runbook volume-path-changed" in status:
             self.ask_agents(keep, "switchover")
-        elif "cluster recover`" in status:
-            self.call(keep, "cluster", "recover")
+        elif "cluster rebuild`" in status:
+            self.call(keep, "cluster", "rebuild")
         elif "--force`" in status or "`checkpointd runbook" in status:
             refusal = self.force(keep, "failover")
             if "`checkpointd discard" in refusal:

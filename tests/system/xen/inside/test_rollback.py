@@ -20,7 +20,7 @@ import pytest
 
 from checkpointd.hypervisor.xen.colo.backends import Backends
 from checkpointd.hypervisor.xen.colo.memory import DomainMemory
-from checkpointd.hypervisor.xen.colo.rollback import DomainRollback, release_domain
+from checkpointd.hypervisor.xen.colo.rollback import DomainRollback, end_rollbacks
 from checkpointd.hypervisor.xen.colo.store_ring import StoreConnection
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.lib import lib, open_libs
@@ -217,7 +217,7 @@ class TestWithDisk:
         assert failure.value.pfns
         assert all(pfn in added[-2] for pfn in failure.value.pfns)
 
-    def test_offline_vcpu_stays_offline_and_released_domain_is_ordinary(self, vm: SecondaryVm) -> None:
+    def test_offline_vcpu_stays_offline_and_promoted_domain_is_ordinary(self, vm: SecondaryVm) -> None:
         primary = vm.primary
 
         def unplug() -> None:
@@ -229,7 +229,7 @@ class TestWithDisk:
         roll_back_and_check(vm, "one vCPU")
         assert vm.info.nr_online_vcpus == 1
 
-        release_domain(open_libs(), vm.domid)
+        end_rollbacks(open_libs(), vm.domid)
         run("xl", "mem-set", str(vm.domid), str(MEMORY))
         vm.wait_for_size(MEMORY)
         with closing(Engine(vm.domid)) as engine:  # needs the dirty log, and xenstored's report of a suspend

@@ -203,7 +203,7 @@ def test_failover_after_xl_is_killed_or_stopped_uses_a_new_xl(
     record_property("failover_from_image_s", recorded.start())
 
 
-@pytest.mark.parametrize("point", ["xl.pages@9", "xl.after-seal", "xl.before-seal@2", "xl.before-release"])
+@pytest.mark.parametrize("point", ["xl.pages@9", "xl.after-seal", "xl.before-seal@2", "xl.before-unpause"])
 def test_secondary_crash_leaves_the_guest_paused_and_a_restart_recovers(
     recording: Path, make: Callable[..., Recorded], tmp_path: Path, point: str
 ) -> None:
@@ -226,7 +226,7 @@ def test_secondary_crash_leaves_the_guest_paused_and_a_restart_recovers(
     recorded.start()
 
 
-@pytest.mark.parametrize("point", ["xl.sealed", "xl.finished", "xl.before-release", "xl.incoming-removed"])
+@pytest.mark.parametrize("point", ["xl.sealed", "xl.finished", "xl.before-unpause", "xl.incoming-removed"])
 def test_interrupted_failover_is_finished_after_a_restart(recording: Path, tmp_path: Path, point: str) -> None:
     crash_at(recording, tmp_path, point)
     before = tick_count()

@@ -151,10 +151,10 @@ def test_dead_engine_without_quorum_is_restarted_in_its_term() -> None:
     assert first_action(current) == (a.StartEngine(UUID, SPEC), 0)
 
 
-def test_standby_removed_from_the_cluster_is_released() -> None:
+def test_standby_removed_from_the_cluster_is_replaced() -> None:
     current = view(PAIRED, intent=6, engine=engine(EngineState.PROTECTED))
     current = replace(current, cluster=replace(current.cluster, hosts={A.id: A}))
-    assert first_action(current) == (a.Swap(UUID, PAIRED, PAIRED.next(A.id, None, Cause.STANDBY)), 0)
+    assert first_action(current) == (a.CompareAndSwap(UUID, PAIRED, PAIRED.next(A.id, None, Cause.STANDBY)), 0)
 
 
 def test_changed_options_end_the_term() -> None:
@@ -233,7 +233,7 @@ def test_action_that_fails_or_has_no_effect_is_repeated_with_a_limited_back_off(
 # -------------------------------------------------------------------- the other roles, and etcd
 
 
-def test_standby_claims_only_if_it_can_swap() -> None:
+def test_standby_claims_only_if_it_can_change_records() -> None:
     current = view(PAIRED, host=B, replica=ReplicaReport(state=ReplicaState.PEER_LOST, term=5))
     assert first_action(current) == (a.Claim(UUID, 5), 0)
     assert Reconciler().step(replace(current, quorum=False), 0) == []
@@ -247,16 +247,16 @@ def test_guest_is_relinquished_only_to_its_former_owner() -> None:
     current, reconciler = with_peer(current, C, stored=StoredRecord(C.id, won), domain=DomainState.PAUSED), Reconciler()
     assert reconciler.step(current, 0) == [a.CancelPromotion(UUID)]
     reconciler.completed(a.CancelPromotion(UUID), None, 0)
-    assert reconciler.step(current, 0) == [a.Swap(UUID, won, won.next(B.id, None, Cause.BOOT))]
+    assert reconciler.step(current, 0) == [a.CompareAndSwap(UUID, won, won.next(B.id, None, Cause.BOOT))]
     current = with_peer(current, A, domain=DomainState.PAUSED)
-    assert reconciler.step(current, 0) == [a.Swap(UUID, won, won.next(A.id, None, Cause.RELINQUISH))]
+    assert reconciler.step(current, 0) == [a.CompareAndSwap(UUID, won, won.next(A.id, None, Cause.RELINQUISH))]
 
 
 def test_guest_that_runs_although_its_promotion_has_failed_is_not_relinquished() -> None:
     """An operator has unpaused the restored domain, so it may have replied to clients."""
     current = view(WON, host=B, intent=7, never_ran=True, replica=ReplicaReport(state=ReplicaState.FAILED, term=6))
     current = with_peer(current, A, domain=DomainState.PAUSED)
-    assert first_action(current) == (a.Swap(UUID, WON, WON.next(B.id, None, Cause.BOOT)), 0)
+    assert first_action(current) == (a.CompareAndSwap(UUID, WON, WON.next(B.id, None, Cause.BOOT)), 0)
 
 
 @pytest.mark.parametrize("replica", [ReplicaReport(state=ReplicaState.UNRESPONSIVE), None])
@@ -283,9 +283,9 @@ def test_former_owner_that_returns_after_unprotect_destroys_its_domain(cause: Ca
     record, spec = replace(WON, cause=cause), replace(SPEC, desired=Desired.UNMANAGED)
     action, _ = first_action(view(record, spec, host=B, intent=0))
     if isinstance(action, a.StoreIntent):
-        swap, _ = first_action(view(record, spec, host=B, intent=action.term))
-        assert isinstance(swap, a.Swap)
-        record = swap.new
+        cas, _ = first_action(view(record, spec, host=B, intent=action.term))
+        assert isinstance(cas, a.CompareAndSwap)
+        record = cas.new
     assert first_action(view(record, spec, host=B))[0] == a.Unmanage(UUID)
     assert first_action(view(record, spec, domain=DomainState.PAUSED, held=True))[0] == a.DestroyGuest(UUID)
 
@@ -307,7 +307,7 @@ def test_forced_record_blocks_only_its_guest_whatever_the_term_in_etcd(term: int
 
 
 @pytest.mark.parametrize("term", [4, 5, 6])
-def test_frozen_guest_is_neither_adopted_nor_swapped_and_freezes_no_other(term: int) -> None:
+def test_frozen_guest_is_neither_adopted_nor_changed_and_freezes_no_other(term: int) -> None:
     current = with_etcd(
         view(PAIRED, engine=engine(EngineState.PEER_LOST)), replace(PAIRED, term=term, cause=Cause.PROTECT)
     )

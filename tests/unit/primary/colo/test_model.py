@@ -21,7 +21,7 @@ from checkpointd.primary.colo.policy import GRACE_INTERVALS, ColoPolicy
 from checkpointd.primary.colo.problems import NOT_PROTECTED
 from checkpointd.primary.colo_driver import REQUEST_INTERVAL_NS
 from checkpointd.primary.machine.scheduler import Colo, Scheduler, Trigger
-from checkpointd.wire.frames import Vouch
+from checkpointd.wire.frames import OutputAck
 from checkpointd.wire.messages import ColoReport
 from checkpointd.wire.messages import SecondaryVmState as State
 
@@ -62,7 +62,7 @@ class Model:
         self.vm_generation = 0  # changes when the VM's pending work becomes void
         self.vm_busy_until = 0
         self.rolling_back = False
-        self.vouched = False
+        self.output_acked = False
         self.waits: list[int] = []
         self.checkpoints = [0]
         self.attempts: list[int] = []
@@ -132,7 +132,7 @@ class Model:
         self.after(self.ack_at - self.now, self.ack, epoch, ack_ns)
 
     def ack(self, epoch: int, ack_ns: int) -> None:
-        self.acked, self.vouched, self.vm = epoch, False, replace(self.vm, lost=False)
+        self.acked, self.output_acked, self.vm = epoch, False, replace(self.vm, lost=False)
         self.release(epoch, len(self.differs[epoch]))
         self.frames.acked(epoch, self.now)
         self.scheduler.acked(ack_ns, self.now)
@@ -202,13 +202,13 @@ class Model:
         if self.differs[base + 1][number - 1]:
             self.change_vm(State.DIVERGED, divergence="payload")
             return
-        self.vouched = True
-        if self.frames.vouched(Vouch(base, base + 1, number), self.now):
+        self.output_acked = True
+        if self.frames.output_acked(OutputAck(base, base + 1, number), self.now):
             self.release(base + 1, number)
 
     def kill_vm(self) -> None:
         if self.vm.state not in (State.NONE, State.FAILED):
-            self.change_vm(State.FAILED, lost=self.vouched)
+            self.change_vm(State.FAILED, lost=self.output_acked)
 
 
 def test_without_divergence_output_leaves_early_with_one_checkpoint_in_ten_seconds() -> None:
@@ -253,7 +253,7 @@ def test_any_divergence_rate_is_no_worse_than_remus(divergences: float, rollback
     [
         (Workload(divergences=30), "colo-diverges"),
         (Workload(frames=0, think_ns=MS, divergences=5, rollback_ns=400 * MS), "colo-diverges"),
-        (Workload(lag_ns=80 * MS), "colo-slow"),  # it vouches for all, but later than Remus would release
+        (Workload(lag_ns=80 * MS), "colo-slow"),  # it matches all, but later than Remus would release
         (Workload(rollback_ns=2 * S), "colo-slow"),
         (Workload(frames=0, think_ns=MS, rollback_ns=2 * S), "colo-slow"),
     ],

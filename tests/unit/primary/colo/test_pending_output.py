@@ -1,11 +1,11 @@
-"""The primary's check of vouches, and its timing of frames."""
+"""The primary's check of output acks, and its timing of frames."""
 
 from __future__ import annotations
 
 import pytest
 
 from checkpointd.primary.colo.pending_output import Releases, WaitingFrames
-from checkpointd.wire.frames import FrameError, Vouch
+from checkpointd.wire.frames import FrameError, OutputAck
 
 
 @pytest.fixture
@@ -18,34 +18,34 @@ def frames() -> WaitingFrames:
     return frames
 
 
-def test_vouch_releases_each_frame_once(frames: WaitingFrames) -> None:
-    assert [frames.vouched(Vouch(40, 7, count), 30) for count in (1, 1, 2, 1)] == [True, False, True, False]
+def test_output_ack_releases_each_frame_once(frames: WaitingFrames) -> None:
+    assert [frames.output_acked(OutputAck(40, 7, count), 30) for count in (1, 1, 2, 1)] == [True, False, True, False]
     frames.acked(7, 99)
     assert frames.releases == Releases(by_comparison=2, by_checkpoint=0, wait_ns=20 + 10)
 
 
-@pytest.mark.parametrize("vouch", [Vouch(40, 8, 1), Vouch(40, 6, 1), Vouch(40, 7, 3)])
-def test_vouch_across_checkpoint_or_for_unseen_frame_raises(frames: WaitingFrames, vouch: Vouch) -> None:
+@pytest.mark.parametrize("output ack", [OutputAck(40, 8, 1), OutputAck(40, 6, 1), OutputAck(40, 7, 3)])
+def test_output_ack_across_checkpoint_or_for_unseen_frame_raises(frames: WaitingFrames, output_ack: OutputAck) -> None:
     frames.checkpoint(41, 7)
     frames.buffered(8, 1, 30)
     with pytest.raises(FrameError):
-        frames.vouched(vouch, 40)
+        frames.output_acked(output_ack, 40)
 
 
-def test_vouch_counts_after_next_checkpoint_until_its_ack(frames: WaitingFrames) -> None:
+def test_output_ack_counts_after_next_checkpoint_until_its_ack(frames: WaitingFrames) -> None:
     frames.checkpoint(41, 7)
-    assert frames.vouched(Vouch(40, 7, 1), 30)
+    assert frames.output_acked(OutputAck(40, 7, 1), 30)
     frames.acked(7, 50)
-    assert not frames.vouched(Vouch(40, 7, 2), 60)
+    assert not frames.output_acked(OutputAck(40, 7, 2), 60)
     assert frames.releases == Releases(1, 1, 20 + 30)
 
 
-def test_vouch_of_unknown_base_is_ignored(frames: WaitingFrames) -> None:
-    assert not frames.vouched(Vouch(39, 7, 1), 30)
+def test_output_ack_of_unknown_base_is_ignored(frames: WaitingFrames) -> None:
+    assert not frames.output_acked(OutputAck(39, 7, 1), 30)
 
 
-def test_oldest_frame_is_neither_vouched_for_nor_covered_by_a_checkpoint(frames: WaitingFrames) -> None:
-    frames.vouched(Vouch(40, 7, 1), 30)
+def test_oldest_frame_is_neither_acked_nor_covered_by_a_checkpoint(frames: WaitingFrames) -> None:
+    frames.output_acked(OutputAck(40, 7, 1), 30)
     assert frames.oldest == (7, 20)
     frames.buffered(8, 1, 50)
     frames.checkpoint(41, 7)

@@ -43,7 +43,7 @@ class SecondaryModel:
     """Buffers parts, acks them, and commits complete epochs."""
 
     committed: dict[int, int] | None = None  # from which it could run the guest
-    overlay: dict[int, int] = field(default_factory=dict)
+    precopy: dict[int, int] = field(default_factory=dict)
     disk: dict[int, int] = field(default_factory=dict)
     written: dict[int, int] = field(default_factory=dict)  # disk writes of the incomplete epoch
     making: int = 0
@@ -51,14 +51,14 @@ class SecondaryModel:
 
     def receive(self, part: Part) -> None:
         if part.epoch != self.making:
-            self.overlay, self.written = {}, {}
+            self.precopy, self.written = {}, {}
             self.making = part.epoch
-        self.overlay.update(part.pages)
+        self.precopy.update(part.pages)
         self.written.update(part.writes)
         if part.final:
-            self.committed = (self.committed or {}) | self.overlay
+            self.committed = (self.committed or {}) | self.precopy
             self.disk |= self.written
-            self.overlay, self.written = {}, {}
+            self.precopy, self.written = {}, {}
             assert self.disk == part.disk, "memory and disk are of different epochs"
 
 

@@ -1,4 +1,4 @@
-"""The comparator vouches for a frame only if a promotion right after its release would go unnoticed."""
+"""The comparator matches a frame only if a promotion right after its release would go unnoticed."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ class Rig(Comparator):
         for frame in frames:
             self.number += 1
             self.record(MirrorRecord(RecordKind.OUTPUT, 0, self.open, self.number, frame))
-        return self.vouched
+        return self.matched
 
     def secondary(self, *frames: bytes, interface: int = 0) -> int:
         for frame in frames:
             self.vm_output(interface, frame)
-        return self.vouched
+        return self.matched
 
     def input(self, *frames: bytes) -> None:
         for frame in frames:
@@ -94,7 +94,7 @@ def test_frame_waits_until_secondary_vm_has_sent_as_much(name: str, primary_firs
     rig.secondary(*insufficient)
     if not primary_first:
         rig.primary(frame)
-    assert rig.vouched == 0
+    assert rig.matched == 0
     assert (rig.secondary(completion), rig.divergence) == (1, None)
 
 
@@ -119,7 +119,7 @@ def test_divergence_names_cause_and_ends_prefix(name: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_any_segmentation_vouches_exactly_while_secondary_vm_has_sent_equal_bytes(seed: int) -> None:
+def test_any_segmentation_matches_exactly_while_secondary_vm_has_sent_equal_bytes(seed: int) -> None:
     rng = random.Random(seed)
     stream, origin = rng.randbytes(60), rng.choice((-30, 2**31 - 30))
     other = bytearray(stream)
@@ -135,7 +135,7 @@ def test_any_segmentation_vouches_exactly_while_secondary_vm_has_sent_equal_byte
             sent.update(span)
             rig.secondary(tcp(origin + start, 1, bytes(other[start : span.stop])))
         safe = [all(at in sent and stream[at] == other[at] for at in span) for span in spans]
-        assert rig.vouched == [*safe, False].index(False)
+        assert rig.matched == [*safe, False].index(False)
     assert seed % 2 or rig.divergence is None
 
 
@@ -185,11 +185,11 @@ REPEATS = {
 
 
 @pytest.mark.parametrize("name", REPEATS)
-@pytest.mark.parametrize("covered_by", ["checkpoint", "older checkpoint", "vouch"])
+@pytest.mark.parametrize("covered_by", ["checkpoint", "older checkpoint", "output ack"])
 def test_frame_without_new_information_matches_without_counterpart(name: str, covered_by: str) -> None:
     earlier = tcp(100, 50, b"abcd", options=sack((60, 70)))
-    rig = Rig() if covered_by == "vouch" else Rig(earlier)
-    if covered_by == "vouch":
+    rig = Rig() if covered_by == "output ack" else Rig(earlier)
+    if covered_by == "output ack":
         rig.secondary(earlier)
         rig.primary(earlier)
     elif covered_by == "older checkpoint":
@@ -211,7 +211,7 @@ def test_retransmitted_syn_or_fin_of_base_checkpoint_matches(frame: bytes) -> No
     assert Rig(frame).primary(frame) == 1
 
 
-def test_retransmission_of_hole_between_vouched_frames_is_compared() -> None:
+def test_retransmission_of_hole_between_acked_frames_is_compared() -> None:
     rig = Rig(tcp(0, 1))
     rig.secondary(tcp(0, 1, b"abc"))
     assert rig.primary(tcp(0, 1, b"a"), tcp(2, 1, b"c"), tcp(1, 1, b"x")) == 2
@@ -244,7 +244,7 @@ def test_duplicate_syn_of_peer_does_not_end_comparison() -> None:
     assert rig.primary(tcp(100, 50, b"a")) == 1
 
 
-def test_later_output_epoch_is_not_vouched_for_and_gets_no_input() -> None:
+def test_later_output_epoch_is_not_acked_and_gets_no_input() -> None:
     rig = Rig()
     rig.checkpoint()
     rig.input(PEER.udp(b"request"))
@@ -252,7 +252,7 @@ def test_later_output_epoch_is_not_vouched_for_and_gets_no_input() -> None:
     assert (rig.primary(udp(b"a")), rig.output_epoch, rig.delivered()) == (0, 12, [])
 
 
-def test_obsolete_base_vouches_for_nothing_and_reports_no_divergence() -> None:
+def test_obsolete_base_matches_nothing_and_reports_no_divergence() -> None:
     rig = Rig()
     base = rig.checkpoint()
     rig.primary(tcp(0, 1, b"a"))
@@ -260,7 +260,7 @@ def test_obsolete_base_vouches_for_nothing_and_reports_no_divergence() -> None:
     rig.checkpoint()
     rig.start(base)
     rig.record(MirrorRecord(RecordKind.OUTPUT, 0, base + 11, 1, tcp(0, 1, b"a")))
-    assert (rig.vouched, rig.divergence) == (0, None)
+    assert (rig.matched, rig.divergence) == (0, None)
 
 
 def test_second_start_from_same_base_diverges() -> None:
@@ -285,7 +285,7 @@ def test_rollback_replays_records_that_preceded_it_and_drops_old_output(start_fi
     rig.start(2)
     rig.secondary(udp(b"a"))
     rig.record(checkpoint)
-    assert (rig.output_epoch, rig.vouched, rig.delivered()) == (13, 1, [PEER.udp(b"1"), PEER.udp(b"2")])
+    assert (rig.output_epoch, rig.matched, rig.delivered()) == (13, 1, [PEER.udp(b"1"), PEER.udp(b"2")])
 
 
 def test_rollback_replays_unacknowledged_segments_and_last_ack_but_no_datagram() -> None:
@@ -327,7 +327,7 @@ def test_matched_data_is_freed() -> None:
         rig.delivered()
         rig.secondary(tcp(at, 1, b"abc"), tcp(at + 3, 1, b"d"), udp(b"a"))
         rig.primary(tcp(at, 1, b"a"), tcp(at + 1, 1, b"bcd"), udp(b"a"))
-    assert (rig.vouched, rig.divergence) == (300, None)
+    assert (rig.matched, rig.divergence) == (300, None)
 
 
 def test_too_many_records_during_rollback_diverge_and_next_rollback_recovers() -> None:

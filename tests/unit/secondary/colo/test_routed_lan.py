@@ -149,7 +149,7 @@ def test_output_that_primary_vm_sends_later_is_no_divergence(flow: Flow, name: s
     rig.secondary(*frames)
     rig.tick(0, INTERVAL)
     rig.primary(*[flow.on_port(9).udp(b"waits")] * blocked, flow.tcp(100, 50), *frames)
-    assert (divergence_after_interval(rig), rig.vouched) == (None, 0 if blocked else rig.number)
+    assert (divergence_after_interval(rig), rig.matched) == (None, 0 if blocked else rig.number)
 
 
 @pytest.mark.parametrize("name", CLOSES)
@@ -195,7 +195,7 @@ def test_secondary_vm_that_stays_slightly_ahead_is_no_divergence(flow: Flow) -> 
         rig.secondary(flow.tcp(step - 4, 1, b"a"), flow.udp(b"a"))
         rig.tick(step * INTERVAL, INTERVAL)
         rig.primary(flow.tcp(step - 4, 1, b"a"), flow.udp(b"a"))
-    assert (rig.vouched, rig.divergence) == (18, None)
+    assert (rig.matched, rig.divergence) == (18, None)
 
 
 def test_retransmissions_and_announcements_of_secondary_vm_are_no_divergence(flow: Flow) -> None:

@@ -110,7 +110,7 @@ def test_failed_claim_is_retried() -> None:
         after,
         lambda: after(ev.ClaimFailed(1, "disk full", 0)),
         lambda: after(ev.ClaimStored(1)),
-        lambda: after(ev.ClaimStored(1), ev.ReleaseRequested("discard")),
+        lambda: after(ev.ClaimStored(1), ev.EvictionRequested("discard")),
         lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.GuestStarted(4)),
         lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.RecordLoaded(WON.promotion_cancelled())),
         lambda: after(ev.RecordLoaded(WON.adopted("b", ClusterRecord(5, "c", "b", Cause.STANDBY), None))),
@@ -226,7 +226,7 @@ class Model:
                     self.claimed.discard(self.record.term)
             case 14:
                 damage = ev.ReplicaDamaged(Problem("damaged", "It is damaged."))
-                self.handle(choose([damage, ev.ReleaseRequested("discard"), ev.BootPermitted(machine.term)]))
+                self.handle(choose([damage, ev.EvictionRequested("discard"), ev.BootPermitted(machine.term)]))
             case _:
                 self.finish_job()
 

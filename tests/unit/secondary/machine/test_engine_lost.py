@@ -32,8 +32,8 @@ UNSEEN = HostProbe(None, None, "it cannot be probed")
 LOST_ACK = ev.SendEngineLostAck()
 
 
-def report(now: int = 0, session: int = 1, *, released: bool = False) -> ev.EngineLostReceived:
-    return ev.EngineLostReceived(session, released, "killed", now)
+def report(now: int = 0, session: int = 1, *, running: bool = False) -> ev.EngineLostReceived:
+    return ev.EngineLostReceived(session, running, "killed", now)
 
 
 def tick(now: int) -> ev.Tick:
@@ -88,21 +88,21 @@ def test_engine_lost_stalled_guest_is_fenced_after_restart_timeout() -> None:
 def test_engine_lost_running_guest_is_never_fenced() -> None:
     secondary = in_standby()
     for now in range(0, 5 * RESTART, SECOND):
-        feed(secondary, report(now, released=True))
+        feed(secondary, report(now, running=True))
         assert feed(secondary, tick(now)) == []
     assert state(secondary) is SecondaryState.ENGINE_LOST
 
 
 def test_restart_timeout_starts_when_guest_stalls() -> None:
     secondary = in_standby()
-    feed(secondary, report(0, released=True), report(RESTART, released=True), report(RESTART + SECOND))
+    feed(secondary, report(0, running=True), report(RESTART, running=True), report(RESTART + SECOND))
     assert feed(secondary, tick(RESTART + SECOND)) == []
     assert feed(secondary, tick(2 * RESTART)) == [ev.FencePeer(1)]
 
 
 def test_engine_lost_running_guest_unreachable_host_is_fenced() -> None:
     secondary = in_standby()
-    feed(secondary, report(0, released=True))
+    feed(secondary, report(0, running=True))
     assert feed(secondary, timeout(SECOND)) == [ev.ProbePeer(1)]
     assert feed(secondary, ev.ProbeDone(1, UNSEEN, SECOND)) == [ev.FencePeer(2)]
 
@@ -111,14 +111,14 @@ def test_stale_replica_requires_override() -> None:
     """The failover waits until an operator confirms that the primary's host is powered off."""
     secondary = in_standby()
     for now in (0, RESTART + SECOND):
-        feed(secondary, report(now, released=True))
+        feed(secondary, report(now, running=True))
     ran_until = RESTART + SECOND
     feed(secondary, timeout(ran_until + SECOND))
     assert feed(secondary, ev.ProbeDone(1, UNSEEN, ran_until + SECOND)) == [ev.RequireOverride(2, ran_until)]
     feed(secondary, ev.FenceDone(2, NOT_FENCED, ran_until + SECOND))
     assert secondary.awaits_fence
     assert feed(secondary, timeout(ran_until + SECOND + RETRY_NS)) == [ev.RequireOverride(3, ran_until)]
-    feed(secondary, ev.FenceDone(3, NOT_FENCED, ran_until + SECOND), report(2 * ran_until, released=True))
+    feed(secondary, ev.FenceDone(3, NOT_FENCED, ran_until + SECOND), report(2 * ran_until, running=True))
     assert state(secondary) is SecondaryState.ENGINE_LOST
     feed(secondary, ev.EndReceived(1, EndReason.DESTROYED))
     assert state(secondary) is SecondaryState.INVALIDATED, "no fence has destroyed it"
@@ -128,7 +128,7 @@ def stale_with_new_engine() -> SecondaryMachine:
     """The guest ran without an engine for twice the timeout. Its new engine has not sent an epoch yet."""
     secondary = in_standby()
     for now in (0, 2 * RESTART):
-        feed(secondary, report(now, released=True))
+        feed(secondary, report(now, running=True))
     feed(secondary, hello(session=2, first_epoch=10_001))
     return secondary
 
@@ -173,7 +173,7 @@ def test_stale_replica_late_commit_of_old_engine_stays_stale() -> None:
     secondary = in_standby()
     feed(secondary, final(2))
     for now in (0, 2 * RESTART):
-        feed(secondary, report(now, released=True))
+        feed(secondary, report(now, running=True))
     feed(secondary, hello(session=2, first_epoch=10_001), committed(2))
     feed(secondary, tick(2 * RESTART), timeout(2 * RESTART + SECOND))
     assert feed(secondary, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [ev.RequireOverride(2, 2 * RESTART)]
@@ -181,7 +181,7 @@ def test_stale_replica_late_commit_of_old_engine_stays_stale() -> None:
 
 def test_failed_fence_guest_reported_running_is_not_retried() -> None:
     secondary = fencing_after_the_limit()
-    feed(secondary, ev.FenceDone(1, NOT_FENCED, RESTART), report(RESTART, released=True))
+    feed(secondary, ev.FenceDone(1, NOT_FENCED, RESTART), report(RESTART, running=True))
     assert state(secondary) is SecondaryState.ENGINE_LOST
     assert feed(secondary, tick(RESTART + RETRY_NS)) == []
 

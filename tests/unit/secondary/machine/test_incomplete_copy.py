@@ -21,18 +21,18 @@ from checkpointd.util.clock import Clock
 from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, feed, hello, in_standby
 
 STANDBY = Ownership(UUID, 1, Side.PEER, Side.LOCAL, generations=("old",))
-VOUCH = ev.OutputMatched(1, 1, 2, 1)
-RELEASED = ev.EngineLostReceived(1, True, "killed", 0)
+OUTPUT_ACK = ev.OutputMatched(1, 1, 2, 1)
+RUNNING = ev.EngineLostReceived(1, True, "killed", 0)
 RESTARTED = hello(2, first_epoch=5)
 HISTORIES: dict[str, tuple[Sequence[ev.SecondaryEvent], bool]] = {
     "checkpoint": ([], True),
-    "secondary VM": ([VOUCH], True),
-    "disks of a lost VM": ([VOUCH, ev.SecondaryVmEnded("crash", has_disks=True)], True),
-    "checkpoint behind a lost VM": ([VOUCH, ev.SecondaryVmEnded("crash")], False),
-    # The supervisor releases the guest, but not its output.
+    "secondary VM": ([OUTPUT_ACK], True),
+    "disks of a lost VM": ([OUTPUT_ACK, ev.SecondaryVmEnded("crash", has_disks=True)], True),
+    "checkpoint behind a lost VM": ([OUTPUT_ACK, ev.SecondaryVmEnded("crash")], False),
+    # The supervisor resumes the guest, but releases no output.
     "stranded guest": ([ev.EngineLostReceived(1, False, "killed", 0)], True),
-    "released guest": ([RELEASED], True),
-    "released guest, new engine": ([RELEASED, RESTARTED], True),
+    "running guest": ([RUNNING], True),
+    "running guest, new engine": ([RUNNING, RESTARTED], True),
     "stale": ([ev.Tick(0, MAX_UNREACHABLE_NS + 1)], False),
 }
 

@@ -68,7 +68,7 @@ class Process:
     owed: bool = False  # fencing, or fenced and not started
     unreachable: bool = False  # a tick has timed out since the primary's last message
     lost_since: int | None = None  # since when the guest is stalled, according to the supervisor
-    released: bool = False  # the supervisor's last report, unless it has timed out since
+    running: bool = False  # the supervisor's last report, unless it has timed out since
     stranded: bool = False  # the supervisor's last report
     last_contact: int = 0  # the last tick within the peer timeout
     started: bool = False
@@ -197,8 +197,8 @@ class Model(RuleBasedStateMachine):
         self.feed(ev.MessageReceived(self.process.session))
 
     @precondition(lambda self: self.process.session is not None)
-    @rule(step=st.sampled_from([0, SECOND, 2 * RESTART]), stale=st.booleans(), released=st.booleans())
-    def engine_lost(self, step: int, stale: bool, released: bool) -> None:
+    @rule(step=st.sampled_from([0, SECOND, 2 * RESTART]), stale=st.booleans(), running=st.booleans())
+    def engine_lost(self, step: int, stale: bool, running: bool) -> None:
         """The supervisor reports, and then time passes."""
         process = self.process
         assert process.session is not None
@@ -206,13 +206,13 @@ class Model(RuleBasedStateMachine):
             process.unreachable = False
             if not process.fencing and process.lost_since is None:
                 process.engine_alive(self.now)  # until now
-            if not process.fencing and (released or process.lost_since is None):
+            if not process.fencing and (running or process.lost_since is None):
                 process.ran_until = self.now
-            if released or process.lost_since is None:
+            if running or process.lost_since is None:
                 process.lost_since = self.now
-            process.released = released and not process.fencing  # ignored during a fence, and repeated later
-            process.stranded = not released if not process.fencing else process.stranded
-        self.feed(ev.EngineLostReceived(process.session - int(stale), released, "killed", self.now))
+            process.running = running and not process.fencing  # ignored during a fence, and repeated later
+            process.stranded = not running if not process.fencing else process.stranded
+        self.feed(ev.EngineLostReceived(process.session - int(stale), running, "killed", self.now))
         if process.unreachable:  # the report was ignored
             self.timeout(step)
             return
@@ -232,8 +232,8 @@ class Model(RuleBasedStateMachine):
         process = self.process
         process.unreachable = True
         lost = process.machine.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED) and not process.fenced
-        process.released = others and lost and not (process.stranded or process.machine.peer.host_reported_lost)
-        if process.released:
+        process.running = others and lost and not (process.stranded or process.machine.peer.host_reported_lost)
+        if process.running:
             process.ran_until = process.lost_since = self.now
         self.feed(ev.Tick(self.now, self.now - process.last_contact, self.now if others else None))
 
@@ -298,10 +298,10 @@ class Model(RuleBasedStateMachine):
             out = process.machine.handle(ev.HelloReceived(session, term, False, self.runs_here, split_brain=DIVERGED))
             assert out == [ev.SendRefused(session, "split-brain", "diverged")], "it displaces a replica or a guest"
 
-    @precondition(lambda self: self.process.machine.releasable and not self.runs_here)
+    @precondition(lambda self: self.process.machine.evictable and not self.runs_here)
     @rule()
-    def operator_releases(self) -> None:
-        self.feed(ev.ReleaseRequested("discarded"))
+    def operator_evicts(self) -> None:
+        self.feed(ev.EvictionRequested("discarded"))
         assert self.process.replica is None
         assert self.process.invalidated
         assert self.record is None
@@ -363,7 +363,7 @@ class Model(RuleBasedStateMachine):
                     process.invalidated = process.needs_resync = True
                 self.feed(ev.CommitDone(epoch, 4, (7,), 1))
             case ev.ProbePeer(attempt):
-                if process.released:  # as the machine concludes from the neighbours
+                if process.running:  # as the machine concludes from the neighbours
                     view = (True, view[1])
                 another = another and view == (True, True)
                 if another and process.unreachable and attempt == process.probe:
@@ -453,7 +453,7 @@ class Model(RuleBasedStateMachine):
                 assert not self.taken_by_copy, "a copy took the place of a guest that is served, or of its last copy"
                 self.record = None
                 process.lost_since = None
-                process.released = process.stranded = False
+                process.running = process.stranded = False
                 process.lived = self.now
                 _, term, resume = self.hello_now
                 process.session, process.session_term, process.first_epoch = session, term, self.epoch + 1
@@ -501,7 +501,7 @@ class Model(RuleBasedStateMachine):
                 )
                 waited = process.lost_since is not None and self.now - process.lost_since >= RESTART
                 assert process.unreachable or waited, "fenced a primary that is reachable"
-                assert not process.released, "fenced the host of a guest that is running"
+                assert not process.running, "fenced the host of a guest that is running"
                 assert process.replica is not None
                 assert not process.acked, "fenced before the acked epochs were audited"
                 assert not process.invalidated
@@ -553,7 +553,7 @@ TestSecondaryModel = Model.TestCase
 
 
 class ColoModel(Model):
-    """The same world with a secondary VM, which has vouched at the start."""
+    """The same world with a secondary VM, whose output is acknowledged at the start."""
 
     def __init__(self, reached: Counter[str], *, disks: bool = False) -> None:
         super().__init__()
@@ -564,10 +564,10 @@ class ColoModel(Model):
     def stand_by(self) -> None:
         self.vm = VmModel(self.process.machine, self.feed, self.reached, disks=self.disks)
         super().stand_by()
-        self.vm_vouches()
+        self.vm_acks_output()
 
     @rule()
-    def vm_vouches(self) -> None:
+    def vm_acks_output(self) -> None:
         self.attempt += 1
         self.vm.run_and_match(self.attempt)
 
@@ -614,7 +614,7 @@ class ColoModel(Model):
 
     def check(self, step: ev.Instruction) -> None:
         process = self.process
-        if isinstance(step, ev.SendVouch):
+        if isinstance(step, ev.SendOutputAck):
             assert not any((process.needs_resync, process.invalidated, process.fencing, process.fenced))
         if isinstance(step, ev.StoreTerm) and step.handover is not None:
             self.vm.supersede()  # the primary has paused the guest at that checkpoint

@@ -1,4 +1,4 @@
-"""The secondary's state machine in a split brain, with a term that was raised elsewhere, and in a release."""
+"""The secondary's state machine in a split brain, with a term that was raised elsewhere, and in an eviction."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.rigs.secondary_machine import (
     timeout,
 )
 
-RELEASE = ev.ReleaseRequested("an operator has discarded it")
+EVICT = ev.EvictionRequested("an operator has discarded it")
 
 
 @pytest.mark.parametrize("term", [1, 2, 9])
@@ -60,20 +60,20 @@ def test_hello_below_the_stored_term_continues_in_a_later_one() -> None:
 
 
 @pytest.mark.parametrize("start", [in_standby, promoting])
-def test_release_replica_in_use_is_ignored(start: Callable[[], SecondaryMachine]) -> None:
+def test_evict_replica_in_use_is_ignored(start: Callable[[], SecondaryMachine]) -> None:
     secondary = start()
-    assert not secondary.releasable
-    assert feed(secondary, RELEASE) == []
+    assert not secondary.evictable
+    assert feed(secondary, EVICT) == []
     assert secondary.has_replica or state(secondary) is SecondaryState.PROMOTING
 
 
 @pytest.mark.parametrize("fence", ["failed before", "fails after", "succeeds after"])
-def test_release_after_the_primary_is_lost_never_starts_the_replica(fence: str) -> None:
+def test_evict_after_the_primary_is_lost_never_starts_the_replica(fence: str) -> None:
     secondary = fencing()
     if fence == "failed before":
         feed(secondary, ev.FenceDone(2, NOT_FENCED, 0))
-    assert secondary.releasable
-    assert of_kind(ev.DropReplica, feed(secondary, RELEASE))
+    assert secondary.evictable
+    assert of_kind(ev.DropReplica, feed(secondary, EVICT))
     later: list[ev.SecondaryEvent] = [timeout(100 * SECOND), ev.ProbeDone(3, DEAD, 0), timeout(200 * SECOND)]
     if fence != "failed before":
         later.insert(0, ev.FenceDone(2, FENCED if fence == "succeeds after" else NOT_FENCED, 0))

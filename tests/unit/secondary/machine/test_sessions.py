@@ -97,9 +97,9 @@ def test_exit_with_replica_needs_invalidation() -> None:
 
 def test_exit_with_stale_replica_needs_no_invalidation() -> None:
     secondary = in_standby()
-    feed(secondary, ev.EngineLostReceived(1, released=True, detail="killed", now_ns=0))
+    feed(secondary, ev.EngineLostReceived(1, running=True, detail="killed", now_ns=0))
     assert secondary.needs_invalidation, "a new engine may come, or the host be lost"
-    feed(secondary, ev.EngineLostReceived(1, released=True, detail="killed", now_ns=2 * RESTART))
+    feed(secondary, ev.EngineLostReceived(1, running=True, detail="killed", now_ns=2 * RESTART))
     assert not secondary.needs_invalidation
 
 

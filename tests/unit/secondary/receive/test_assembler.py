@@ -414,7 +414,7 @@ def test_concurrent_syncs_queue_without_wasting_bandwidth(guests: int, capacity:
 
 
 def test_urgent_part_bypasses_queue() -> None:
-    """Its overlay is freed only by its commit, so queueing behind the others could deadlock."""
+    """Its pre-copy buffer is freed only by its commit, so queueing behind the others could deadlock."""
     large = Bench()
     urgent = Bench(urgent=True, beside=large)
     held = large.budget.limit - 30_000
@@ -449,8 +449,8 @@ def test_urgent_part_preempts_partial_full_sync() -> None:
     large.close()
 
 
-def test_part_starved_by_own_overlay_becomes_stuck() -> None:
-    """The memory may be this guest's overlay, which is freed only once this epoch is complete."""
+def test_part_starved_by_own_precopy_buffer_becomes_stuck() -> None:
+    """The memory may be this guest's pre-copy buffer, which is freed only once this epoch is complete."""
     bench = Bench(urgent=True)
     (complete,) = bench.feed(*a_part(1, 0, final=False))
     assert isinstance(complete, Part)

@@ -216,7 +216,7 @@ def test_digests_cover_populated_pages(replica: Replica) -> None:
             assert found[16 * i : 16 * i + 16] == (KEY.digest(contents) if contents else bytes(16))
 
 
-def test_overlay_over_budget_raises_and_changes_nothing() -> None:
+def test_precopy_buffer_over_budget_raises_and_changes_nothing() -> None:
     budget = Budget(10 * 4096)
     replica = Replica(UUID, NR_PFNS, budget)
     commit(replica, load(1, data={1: page(1)}))
@@ -236,7 +236,7 @@ def test_overlay_over_budget_raises_and_changes_nothing() -> None:
     replica.close()
 
 
-def test_overlay_without_descriptor_raises_no_space(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_precopy_buffer_without_descriptor_raises_no_space(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     commit(replica, load(1, data={1: page(1)}))
 
     monkeypatch.setattr(os, "memfd_create", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
@@ -244,12 +244,14 @@ def test_overlay_without_descriptor_raises_no_space(replica: Replica, monkeypatc
         replica.admit(load(2, data={1: page(2)}, final=False))
 
 
-def test_overlay_allocates_all_pages_of_part(replica: Replica, budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_precopy_buffer_allocates_all_pages_of_part(
+    replica: Replica, budget: Budget, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Including zero pages: the commit reads them, which would allocate memory and could fail."""
     commit(replica, load(1, data={1: page(1)}))
     replica.admit(load(2, data={1: page(2), 600: page(3)}, zero=[5, 6, 300], final=False))
-    assert replica._overlay is not None
-    assert os.fstat(replica._overlay._memory.fd).st_blocks * 512 == 5 * 4096
+    assert replica._precopy is not None
+    assert os.fstat(replica._precopy._memory.fd).st_blocks * 512 == 5 * 4096
     used = budget.used
 
     monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
@@ -258,7 +260,7 @@ def test_overlay_allocates_all_pages_of_part(replica: Replica, budget: Budget, m
     assert budget.used == used
 
 
-def test_overlay_mmap_failure_leaks_no_descriptor(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_precopy_buffer_mmap_failure_leaks_no_descriptor(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     commit(replica, load(1, data={1: page(1)}))
     before = len(os.listdir("/proc/self/fd"))
 

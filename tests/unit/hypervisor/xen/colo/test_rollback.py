@@ -20,7 +20,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.hypervisor.xen.colo import memory, store_ring
 from checkpointd.hypervisor.xen.colo import rollback as rollbacks
 from checkpointd.hypervisor.xen.colo.context import CheckpointContext, with_msrs_cleared
-from checkpointd.hypervisor.xen.colo.rollback import CONSOLE_PFN, STORE_PFN, DomainRollback, release_domain
+from checkpointd.hypervisor.xen.colo.rollback import CONSOLE_PFN, STORE_PFN, DomainRollback, end_rollbacks
 from checkpointd.hypervisor.xen.colo.store_ring import CONNECTION, FEATURES, REQ_CONS, REQ_PROD, RSP_CONS, RSP_PROD
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib
@@ -354,7 +354,7 @@ def test_balloon_target_follows_the_checkpoint_and_release_restores_the_limit(sh
     assert shell.guest.policy_entries == 2
     shell.domain.close()
     assert shell.replica.changed is None
-    release_domain(shell.dom0.libs, DOMID)
+    end_rollbacks(shell.dom0.libs, DOMID)
     assert not shell.guest.log_on
     assert shell.guest.max_pages == len(shell.expected) + rollbacks.MIB // 4
 

@@ -181,7 +181,7 @@ def test_output_is_left_to_the_next_engine(final: Invalidate | None) -> None:
 
 def test_recovery_is_reported_until_new_engine_runs_and_replies_stop() -> None:
     machine = recovering()
-    assert complete_cleanup(machine, 0) == [EngineLost(UUID, GuestCondition.RELEASED, f"{DIED}, resumed the guest")]
+    assert complete_cleanup(machine, 0) == [EngineLost(UUID, GuestCondition.RUNNING, f"{DIED}, resumed the guest")]
     for now in range(1, 1000, 10):
         assert kinds(machine.handle(m.RetryTick(), now)) == [m.PollDomain]
         machine.handle(m.PeerReply(EngineLostAck(1)), now)
@@ -206,7 +206,7 @@ def test_recovery_without_secondary_ends_after_cleanup() -> None:
     [
         (True, False, GuestCondition.STRANDED),
         (False, True, GuestCondition.STRANDED),
-        (False, False, GuestCondition.RELEASED),
+        (False, False, GuestCondition.RUNNING),
     ],
 )
 def test_failed_cleanup_is_retried_and_reported(frozen: bool, suspended: bool, guest: GuestCondition) -> None:
@@ -215,7 +215,7 @@ def test_failed_cleanup_is_retried_and_reported(frozen: bool, suspended: bool, g
         assert kinds(machine.handle(m.RetryTick(), now)) == [m.CleanUp, m.PollDomain]
         machine.handle(m.CleanupFailed(frozen), now)
         assert sent(machine.handle(m.DomainPolled(None, suspended=suspended), now)) == [EngineLost(UUID, guest, DIED)]
-    assert complete_cleanup(machine, 2)[0].guest is GuestCondition.RELEASED
+    assert complete_cleanup(machine, 2)[0].guest is GuestCondition.RUNNING
 
 
 @pytest.mark.parametrize("late", [0.0, 5.0])
@@ -227,7 +227,7 @@ def test_self_suspended_guest_is_not_reported_stranded(late: float) -> None:
     for now in range(1, 60):
         machine.handle(m.RetryTick(), now)
         (message,) = sent(machine.handle(m.DomainPolled(None, suspended=True), now))
-        assert message.guest is (GuestCondition.STRANDED if now < late else GuestCondition.RELEASED)
+        assert message.guest is (GuestCondition.STRANDED if now < late else GuestCondition.RUNNING)
     assert m.SELF_SUSPENDED in message.detail
 
 

@@ -81,7 +81,7 @@ def stored(xen: FakeDomains) -> FailoverRecord:
         ("xl.after-seal@2", 2, True),
         ("xl.sealed", 3, True),
         ("xl.finished", 3, True),
-        ("xl.before-release", 3, True),
+        ("xl.before-unpause", 3, True),
     ],
 )
 def test_crash_never_starts_guest(
@@ -197,9 +197,9 @@ def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
     [
         ("xl.sealed", FailoverPhase.SEALED),
         ("xl.finished", FailoverPhase.SEALED),
-        ("xl.before-release", FailoverPhase.FINISHED),
+        ("xl.before-unpause", FailoverPhase.FINISHED),
         ("xl.incoming-removed", FailoverPhase.FINISHED),
-        ("xl.after-release", FailoverPhase.FINISHED),
+        ("xl.after-unpause", FailoverPhase.FINISHED),
     ],
 )
 def test_resume_with_complete_epoch_unpauses_domain(
@@ -218,7 +218,7 @@ def test_resume_with_complete_epoch_unpauses_domain(
     assert make().resume(stored(xen)) == xen.the(UUID)["domid"], "idempotent"
 
 
-@pytest.mark.parametrize("point", ["xl.before-release", "xl.incoming-removed", "xl.after-release"])
+@pytest.mark.parametrize("point", ["xl.before-unpause", "xl.incoming-removed", "xl.after-unpause"])
 def test_resume_after_second_crash_finishes_failover(
     xen: FakeDomains, make: Callable[..., XlRestorer], point: str
 ) -> None:
@@ -228,7 +228,7 @@ def test_resume_after_second_crash_finishes_failover(
     assert runs(xen)
 
 
-@pytest.mark.parametrize("point", ["xl.sealed", "xl.before-release"])
+@pytest.mark.parametrize("point", ["xl.sealed", "xl.before-unpause"])
 def test_resume_of_paused_failover_keeps_domain_paused(
     xen: FakeDomains, make: Callable[..., XlRestorer], point: str
 ) -> None:

@@ -110,7 +110,7 @@ def test_per_epoch_messages_do_not_displace_error_output(xen: FakeDomains) -> No
 
 
 @pytest.mark.parametrize("by", ["secondary", "operator"])
-def test_release_of_already_unpaused_domain_succeeds(xen: FakeDomains, by: str) -> None:
+def test_unpause_of_already_unpaused_domain_succeeds(xen: FakeDomains, by: str) -> None:
     """Xen refuses to unpause a running domain. Treating that as a failure would destroy and rebuild the guest."""
     receiver = XlReceiver(xen, UUID, limits=PATIENT)
     try:
@@ -121,13 +121,13 @@ def test_release_of_already_unpaused_domain_succeeds(xen: FakeDomains, by: str) 
         domid = receiver.finish()
         if by == "operator":
             xen.unpause(domid)
-        receiver.release()
+        receiver.unpause()
         found = xen.find(UUID)
         assert found is not None
         assert not found.paused
         xen.pause(domid)
         xen.pause(domid)
-        receiver.release()
+        receiver.unpause()
         found = xen.find(UUID)
         assert found is not None
         assert found.paused, "another pause remains"

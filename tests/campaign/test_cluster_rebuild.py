@@ -1,4 +1,4 @@
-"""`cluster recover` and the overrides, with real agents, embedded guests and `etcdctl snapshot restore`."""
+"""`cluster rebuild` and the overrides, with real agents, embedded guests and `etcdctl snapshot restore`."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 def test_recover_after_restore_keeps_guest_frozen_until_its_standby_replies(site: Site) -> None:
     alpha, beta = site.alpha, site.beta
-    assert "Nothing was changed" in alpha.run("cluster", "recover")
+    assert "Nothing was changed" in alpha.run("cluster", "rebuild")
     assert "switchover web" in beta.call("failover", "web", "--force").stdout
     assert "needs no override" in alpha.call("standalone", "web", "--force").stdout
     site.rig.etcd.rebuild(site.backup)
@@ -57,10 +57,10 @@ def test_recover_after_restore_keeps_guest_frozen_until_its_standby_replies(site
     assert site.client.get("k").value == "kept"
 
     beta.power_off()
-    result = alpha.call("cluster", "recover")
+    result = alpha.call("cluster", "rebuild")
     assert (result.returncode, "web: FROZEN" in result.stdout) == (1, True), result.stdout
     beta.power_on()  # it still has the old cluster ID
-    assert "web: owner alpha" in alpha.run("cluster", "recover")
+    assert "web: owner alpha" in alpha.run("cluster", "rebuild")
     site.wait_protected_on(alpha)
     beta.run("switchover", "web")
     assert site.client.get("k").value == "kept"
@@ -73,7 +73,7 @@ def test_recover_after_rebuild_keeps_latest_owner(site: Site, etcd: str) -> None
     site.wait_protected_on(site.beta)
     site.rig.etcd.rebuild(None if etcd == "empty" else site.backup, same_id=etcd == "same ID")
     site.alpha.wait_for(lambda status: status["frozen"], "the frozen cluster")
-    assert "web: owner beta, standby alpha" in site.alpha.run("cluster", "recover")
+    assert "web: owner beta, standby alpha" in site.alpha.run("cluster", "rebuild")
     site.wait_protected_on(site.beta)
     site.beta.power_off()
     assert site.client.get("k").value == "kept"
@@ -87,7 +87,7 @@ def test_override_without_quorum_serves_clients_and_is_recovered(site: Site, com
     survivor.wait_for(lambda status: not survivor.call(command, "web", "--force").returncode, "an override")
     assert site.client.get("k").value == "kept"
     site.rig.etcd.start()
-    assert f"web: owner {survivor.name}, standby none" in survivor.run("cluster", "recover")
+    assert f"web: owner {survivor.name}, standby none" in survivor.run("cluster", "rebuild")
     lost.power_on()
     site.wait_protected_on(survivor)
     assert site.client.get("k").value == "kept"
@@ -102,7 +102,7 @@ def test_forced_failover_boots_disks_after_both_hosts_lost_power(site: Site) -> 
     output = beta.run("failover", "web", "--force")
     assert "s old" in output
     assert "Writes after that time are missing" in output
-    assert "cluster recover" not in output
+    assert "cluster rebuild" not in output
     assert site.client.get("k").value == "kept"
     alpha.power_on()
     beta.wait_for(lambda status: not alpha.call("discard", "web").returncode, "the discarded copy")
@@ -120,8 +120,8 @@ def test_overrides_on_both_hosts_stay_frozen_until_discard(site: Site) -> None:
     site.rig.etcd.start()
     alpha.power_on()
     beta.power_on()
-    assert "split brain" in beta.call("cluster", "recover").stdout
+    assert "split brain" in beta.call("cluster", "rebuild").stdout
     alpha.run("discard", "web")
-    until(lambda: "web: owner beta" in beta.call("cluster", "recover").stdout, "a report without the discarded copy")
+    until(lambda: "web: owner beta" in beta.call("cluster", "rebuild").stdout, "a report without the discarded copy")
     site.wait_protected_on(beta)
     assert site.client.get("k").value == "kept"

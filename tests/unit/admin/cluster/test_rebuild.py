@@ -1,4 +1,4 @@
-"""The decisions of `cluster recover`."""
+"""The decisions of `cluster rebuild`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.admin.cluster import recovery
-from checkpointd.admin.cluster.recovery import Evidence, GuestPlan
+from checkpointd.admin.cluster import rebuild
+from checkpointd.admin.cluster.rebuild import Evidence, GuestPlan
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, Desired, Guest, Host
 from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
@@ -47,7 +47,7 @@ def decide(
         reports={host.id: HostReport(guests={UUID: report}) for host, report in reports.items()},
         copies={host.id: state(copy) for host in reports},
     )
-    return recovery.plan(found, evidence, restored=restored).guests.get(UUID)
+    return rebuild.plan(found, evidence, restored=restored).guests.get(UUID)
 
 
 @pytest.mark.parametrize(
@@ -77,14 +77,14 @@ RELINQUISHING = replace(has(B, FAILED_OVER, 7), never_ran=True)
 @pytest.mark.parametrize(
     ("reports", "code", "hosts"),
     [
-        ({A: has(A, PAIR), C: GuestReport()}, "recovery-incomplete", "beta"),
-        ({B: has(B, PAIR, 6)}, "recovery-incomplete", "alpha"),
-        ({C: has(C, BACKUP)}, "recovery-incomplete", "alpha and beta"),
-        ({A: has(A, PAIR), B: replace(has(B, PAIR), restored=True)}, "recovery-incomplete", "beta"),
-        ({B: RELINQUISHING}, "recovery-incomplete", "alpha"),
-        ({B: has(B, forced(B)), C: has(C, replace(ALONE, term=9))}, "recovery-incomplete", "alpha"),
-        ({A: has(A, ALONE), B: has(B, forced(B))}, "recovery-conflict", "alpha and beta"),
-        ({A: has(A, forced(A)), B: has(B, forced(B))}, "recovery-conflict", "alpha and beta"),
+        ({A: has(A, PAIR), C: GuestReport()}, "rebuild-incomplete", "beta"),
+        ({B: has(B, PAIR, 6)}, "rebuild-incomplete", "alpha"),
+        ({C: has(C, BACKUP)}, "rebuild-incomplete", "alpha and beta"),
+        ({A: has(A, PAIR), B: replace(has(B, PAIR), restored=True)}, "rebuild-incomplete", "beta"),
+        ({B: RELINQUISHING}, "rebuild-incomplete", "alpha"),
+        ({B: has(B, forced(B)), C: has(C, replace(ALONE, term=9))}, "rebuild-incomplete", "alpha"),
+        ({A: has(A, ALONE), B: has(B, forced(B))}, "rebuild-conflict", "alpha and beta"),
+        ({A: has(A, forced(A)), B: has(B, forced(B))}, "rebuild-conflict", "alpha and beta"),
     ],
 )
 def test_plan_without_proof_keeps_guest_frozen(reports: dict[Host, GuestReport], code: str, hosts: str) -> None:
@@ -94,7 +94,7 @@ def test_plan_without_proof_keeps_guest_frozen(reports: dict[Host, GuestReport],
     assert (planned.frozen.code, hosts in planned.frozen.message) == (code, True)
 
 
-def test_plan_ignores_swap_that_only_restored_etcd_has_applied() -> None:
+def test_plan_ignores_cas_that_only_restored_etcd_has_applied() -> None:
     planned = decide({B: has(B, PAIR, 6)}, found=state(FAILED_OVER))
     assert planned
     assert (planned.record, planned.frozen is not None) == (PAIR, True)
@@ -126,6 +126,6 @@ def test_plan_takes_specs_and_hosts_from_copies() -> None:
     stopped, new = replace(SPEC, desired=Desired.STOPPED), example_host("delta", 4)
     copy = ClusterState(hosts={A.id: A, new.id: new}, guests={UUID: Guest(replace(stopped, move_to=B.id), ALONE)})
     evidence = Evidence(reports={A.id: HostReport()}, copies={A.id: copy})
-    assert recovery.plan(state(BACKUP), evidence, restored=True) == recovery.Plan(
+    assert rebuild.plan(state(BACKUP), evidence, restored=True) == rebuild.Plan(
         copy.hosts, {UUID: GuestPlan(stopped, ALONE)}
     )

@@ -1,6 +1,6 @@
-"""`cluster recover` and the overrides, with a real etcd, real ownership records, and agents that only reply.
+"""`cluster rebuild` and the overrides, with a real etcd, real ownership records, and agents that only reply.
 
-tests/campaign/test_cluster_recovery.py has the same procedures with real agents and guests.
+tests/campaign/test_cluster_rebuild.py has the same procedures with real agents and guests.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def hosts(server: EtcdCluster, tmp_path: Path) -> Iterator[tuple[Member, Member]
         alpha.store.add_guest(UUID, replace(guest, record=first))
         alpha.adopt()
         server.save_snapshot(tmp_path / "backup")
-        alpha.store.swap(UUID, first, first.next(alpha.host.id, beta.host.id, Cause.STANDBY))
+        alpha.store.compare_and_swap(UUID, first, first.next(alpha.host.id, beta.host.id, Cause.STANDBY))
         for each in (alpha, beta):
             each.agent.set_hosts([alpha.host, beta.host])
             each.adopt()
@@ -85,7 +85,7 @@ def hosts(server: EtcdCluster, tmp_path: Path) -> Iterator[tuple[Member, Member]
 
 
 @pytest.mark.parametrize("fault", ["restored", "empty", "same ID"])
-def test_recover_rebuilds_content_and_every_host_pins_new_id(
+def test_rebuild_rebuilds_content_and_every_host_pins_new_id(
     hosts: tuple[Member, Member], server: EtcdCluster, tmp_path: Path, fault: str
 ) -> None:
     alpha, beta = hosts
@@ -94,12 +94,14 @@ def test_recover_rebuilds_content_and_every_host_pins_new_id(
     if fault == "same ID":
         alpha.store.freeze(Problem("etcd-restored", "As an agent would."))
     assert alpha.store.read().frozen
-    assert alpha.run("cluster", "recover") == 0
+    assert alpha.run("cluster", "rebuild") == 0
     assert alpha.store.read() == beta.store.read() == before
     current = store.read_snapshot(beta.store.client, None).cluster_id
     assert Membership.require(beta.directory).cluster_id == current
     record = beta.record()
-    assert beta.store.swap(UUID, record, record.next(beta.host.id, None, Cause.FAILOVER)).owner == beta.host.id
+    assert (
+        beta.store.compare_and_swap(UUID, record, record.next(beta.host.id, None, Cause.FAILOVER)).owner == beta.host.id
+    )
 
 
 def test_guest_with_lost_standby_stays_frozen_until_override(
@@ -108,16 +110,16 @@ def test_guest_with_lost_standby_stays_frozen_until_override(
     alpha, beta = hosts
     beta.agent.close()
     server.rebuild(tmp_path / "backup")
-    assert alpha.run("cluster", "recover") == 1
+    assert alpha.run("cluster", "rebuild") == 1
     state = alpha.store.read()
-    assert (state.frozen, state.frozen_guests[UUID].code) == (None, "recovery-incomplete")
+    assert (state.frozen, state.frozen_guests[UUID].code) == (None, "rebuild-incomplete")
     assert alpha.run("cluster", "remove", "beta") == 22
     assert alpha.run("standalone", UUID, "--force") == 0
     assert alpha.store.read().frozen_guests == {}
     assert alpha.record() == ClusterRecord(4, alpha.host.id, None, Cause.FORCED)
 
 
-def test_forced_failover_with_quorum_is_swapped_in_unless_owner_replies(hosts: tuple[Member, Member]) -> None:
+def test_forced_failover_with_quorum_is_written_to_etcd_unless_owner_replies(hosts: tuple[Member, Member]) -> None:
     alpha, beta = hosts
     before = beta.record()
     assert (beta.run("failover", UUID, "--force"), alpha.run("standalone", UUID, "--force")) == (19, 19)
@@ -142,11 +144,11 @@ def test_forced_failover_on_owner_without_record_begins_a_forced_term(
     assert alpha.record() == ClusterRecord(4, alpha.host.id, None, Cause.FORCED)
 
 
-def test_override_is_swapped_in_with_its_stored_term_after_a_late_swap(hosts: tuple[Member, Member]) -> None:
+def test_override_is_written_to_etcd_with_its_stored_term_after_a_late_cas(hosts: tuple[Member, Member]) -> None:
     """Adopting a later term would cancel the promotion that the override has begun."""
     alpha, beta = hosts
     before = alpha.record()
-    alpha.store.swap(UUID, before, before.next(alpha.host.id, None, Cause.STANDBY))
+    alpha.store.compare_and_swap(UUID, before, before.next(alpha.host.id, None, Cause.STANDBY))
     alpha.agent.close()
     assert beta.run("failover", UUID, "--force") == 0
     stored = beta.records.load(UUID).cluster
@@ -163,13 +165,13 @@ def test_overrides_without_quorum_on_both_hosts_stay_frozen_until_discard(
     for each in hosts:
         each.agent.set_hosts([])  # a partition
     assert (beta.run("failover", UUID, "--force"), alpha.run("standalone", UUID, "--force")) == (0, 0)
-    assert capsys.readouterr().out.count("run `checkpointd cluster recover`") == 2
+    assert capsys.readouterr().out.count("run `checkpointd cluster rebuild`") == 2
     server.start()
     for each in hosts:
         each.agent.set_hosts([alpha.host, beta.host])
     assert alpha.record() == before
-    assert beta.run("cluster", "recover") == 1
-    assert beta.store.read().frozen_guests[UUID].code == "recovery-conflict"
+    assert beta.run("cluster", "rebuild") == 1
+    assert beta.store.read().frozen_guests[UUID].code == "rebuild-conflict"
     assert alpha.run("discard", UUID, "--yes") == 0
-    assert beta.run("cluster", "recover") == 0
+    assert beta.run("cluster", "rebuild") == 0
     assert (beta.record().owner, beta.store.read().frozen_guests) == (beta.host.id, {})

@@ -1,10 +1,10 @@
-"""`cluster recover`: rebuilds the content of etcd from the hosts, after a restore or an override without quorum.
+"""`cluster rebuild`: rebuilds the content of etcd from the hosts, after a restore or an override without quorum.
 
 Only a guest's owner or standby replaces its record, and a new record has no effect until that host has adopted it. So
 the latest record that any host reports is current, provided that both hosts that it names have reported. A guest for
 which that cannot be shown stays frozen.
 
-The records in a restored etcd are no evidence: a swap that has reached it may have lost in the former etcd.
+The records in a restored etcd are no evidence: a compare-and-swap that has reached it may have lost in the former etcd.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from checkpointd.util import codec
 from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
 
-_RETRY: Final = "Then repeat `checkpointd cluster recover`."
+_RETRY: Final = "Then repeat `checkpointd cluster rebuild`."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,7 +139,7 @@ class _Decision:
     def _parties(self, record: ClusterRecord) -> set[HostId]:
         """Return the hosts that may have adopted a successor of `record` as its owner."""
         parties = {record.owner}
-        if record.standby and record.standby in self._hosts:  # a removed host could not swap
+        if record.standby and record.standby in self._hosts:  # a removed host could not change the record
             parties.add(record.standby)
         owner = self._reports.get(record.owner)
         if record.previous and owner and owner.never_ran and self._has_intent(record.owner, record):
@@ -169,7 +169,7 @@ class _Decision:
         return max(known, key=lambda record: record.term, default=None)
 
     def _after_intents(self, latest: ClusterRecord) -> ClusterRecord:
-        """Use up the term of a stored intent. Its swap may have succeeded, so the term must not get another record."""
+        """Use up the term of a stored intent. etcd may have applied it, so the term must not get another record."""
         if self._has_intent(latest.owner, latest):
             return self._assigned_to(latest.owner)
         if latest.standby and self._has_intent(latest.standby, latest):
@@ -196,7 +196,7 @@ class _Decision:
 
 def _unverified(name: str, hosts: str) -> Problem:
     return Problem(
-        "recovery-incomplete",
+        "rebuild-incomplete",
         f"The owner of {name} is unknown without the records of {hosts}, so it cannot change.",
         f"Start the agent on {hosts}. {_RETRY} If a host or its state is lost for good, run `checkpointd failover "
         f"{shlex.quote(name)} --force` on the host that has the current copy.",
@@ -205,7 +205,7 @@ def _unverified(name: str, hosts: str) -> Problem:
 
 def _conflict(name: str, hosts: str) -> Problem:
     return Problem(
-        "recovery-conflict",
+        "rebuild-conflict",
         f"After an override, {hosts} have each become the owner of {name}. This is a split brain.",
         f"On the host whose data is to be lost, destroy the guest and run `checkpointd discard {shlex.quote(name)}`. "
         + _RETRY,
@@ -214,7 +214,7 @@ def _conflict(name: str, hosts: str) -> Problem:
 
 def _no_spec(uuid: str) -> Problem:
     return Problem(
-        "recovery-incomplete",
+        "rebuild-incomplete",
         f"Neither etcd nor a host that has replied has the definition and the record of the guest {uuid}.",
         f"Start the guest or the agent on its host. {_RETRY}",
     )
@@ -240,8 +240,8 @@ def gather(client: rpc.RpcClient, hosts: Iterable[Host], timeout: float = rpc.TI
     return Evidence(reports=reports, copies=copies)
 
 
-def recover(cluster: ClusterStore, client: rpc.RpcClient, timeout: float = rpc.TIMEOUT) -> Plan | None:
-    """Write the plan(), and return it; None: there was nothing to recover. `timeout`: s for each reply of an agent.
+def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float = rpc.TIMEOUT) -> Plan | None:
+    """Write the plan(), and return it; None: there was nothing to rebuild. `timeout`: s for each reply of an agent.
 
     Raises ClusterError. The cluster is unfrozen by the last transaction, so an interrupted run can be repeated.
     """
@@ -254,7 +254,7 @@ def recover(cluster: ClusterStore, client: rpc.RpcClient, timeout: float = rpc.T
     untrusted = store.restore_problem(snapshot, membership.cluster_id) is not None
     if untrusted:
         store.require_related(snapshot, membership)
-    # A host that has missed an earlier recovery may find a consistent etcd that does not list its pinned ID.
+    # A host that has missed an earlier rebuild may find a consistent etcd that does not list its pinned ID.
     consistent = identity is not None and identity.cluster_id == snapshot.cluster_id
     restored = not consistent or found.frozen is not None or (untrusted and membership.host not in found.hosts)
 
@@ -294,4 +294,4 @@ def _write(cluster: ClusterStore, snapshot: store.Snapshot, values: Mapping[str,
     ]
     conditions = [etcd.equals(key, snapshot.values.get(key)) for key in {*values, store.IDENTITY, store.FROZEN}]
     if changes and not store.write(cluster.client, snapshot.cluster_id, conditions, changes).succeeded:
-        raise ClusterError("etcd was changed during the recovery, which is incomplete. Repeat the command.")
+        raise ClusterError("etcd was changed during the rebuild, which is incomplete. Repeat the command.")
