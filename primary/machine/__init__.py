@@ -1,6 +1,6 @@
 """The engine's decisions, as pure state machines: no I/O, no threads, no clock. The driver is primary/service.py."""
 
+from checkpointd.daemon.states import PrimaryState
 from checkpointd.primary.machine.machine import PrimaryMachine
-from checkpointd.primary.machine.states import PrimaryState
 
 __all__ = ["PrimaryMachine", "PrimaryState"]

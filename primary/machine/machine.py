@@ -38,6 +38,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.states import PrimaryState
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
@@ -48,7 +49,7 @@ from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
 from checkpointd.primary.machine.output_delay import NetworkDiskDetector, OutputDelayLimit
 from checkpointd.primary.machine.peer_fencing import PeerFenceTimer
 from checkpointd.primary.machine.scheduler import Trigger
-from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, PrimaryState, violated_fact
+from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import READY_TIMEOUT_NS, PendingHandover, PendingSwitchover, SwitchoverStep
 from checkpointd.util import failpoints
 from checkpointd.util.errors import (

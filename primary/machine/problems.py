@@ -8,8 +8,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.history import utc
+from checkpointd.daemon.states import PrimaryState
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.primary.machine.states import INTERRUPTED, PrimaryState
+from checkpointd.primary.machine.states import INTERRUPTED
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:

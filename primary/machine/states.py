@@ -3,23 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import StrEnum
 
+from checkpointd.daemon.states import PrimaryState
 from checkpointd.primary.machine.events import UnplugOutput
 from checkpointd.util.problem import Problem
-
-
-class PrimaryState(StrEnum):
-    CONNECTING = "connecting"  # the secondary has not accepted the new session yet
-    SYNCING = "syncing"  # the secondary has no epoch of this session, or only an outdated one
-    PROTECTED = "protected"  # the secondary can run the guest from a recent epoch
-    DISCONNECTED = "disconnected"  # heartbeats or acks have timed out: nothing is sent, and output stays buffered
-    INVALIDATING = "invalidating"  # the secondary is invalidating its replica; a new session follows
-    UNPROTECTED = "unprotected"  # the secondary has exited or was fenced (--on-peer-loss)
-    HANDED_OVER = "handed-over"  # the guest is paused at the last epoch of a switchover, which the secondary may start
-    STOPPING = "stopping"  # the engine exits once the secondary has invalidated its replica
-    STOPPED = "stopped"
-
 
 REPLICATING = (PrimaryState.SYNCING, PrimaryState.PROTECTED)  # parts are captured and sent
 INTERRUPTED = (PrimaryState.DISCONNECTED, PrimaryState.INVALIDATING)  # the session persists, but nothing is sent

@@ -26,13 +26,14 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.ha.cluster_record import host_id
 from checkpointd.ha.ownership import FailoverRecord, Ownership
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.machine import SecondaryMachine
 from checkpointd.secondary.machine.peer_state import EngineStatus
-from checkpointd.secondary.machine.states import PROMOTED, RETRY_NS, FailoverStep, SecondaryState, SessionState
+from checkpointd.secondary.machine.states import PROMOTED, RETRY_NS, FailoverStep, SessionState
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:

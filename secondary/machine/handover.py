@@ -6,9 +6,10 @@ reply depends only on stored or current state, so a restarted secondary returns 
 
 from __future__ import annotations
 
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.ha.ownership import Ownership, Side
 from checkpointd.secondary.machine import problems
-from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, MachineState, SecondaryState
+from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, MachineState
 from checkpointd.wire.messages import HandoverOutcome, HandoverReply
 
 

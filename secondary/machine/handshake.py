@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.secondary.machine.peer_state import EngineStatus
-from checkpointd.secondary.machine.states import PROMOTED, REPLICATING, FailoverStep, MachineState, SecondaryState
+from checkpointd.secondary.machine.states import PROMOTED, REPLICATING, FailoverStep, MachineState
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:

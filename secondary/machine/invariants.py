@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.secondary.machine.problems import invariant_violated
-from checkpointd.secondary.machine.states import FailoverStep, MachineState, SecondaryState
+from checkpointd.secondary.machine.states import FailoverStep, MachineState
 from checkpointd.util.problem import Problem
 
 

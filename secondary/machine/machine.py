@@ -37,6 +37,7 @@ from __future__ import annotations
 from dataclasses import replace
 from fractions import Fraction
 
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.ha.failover_log import interrupted
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
 from checkpointd.hypervisor.base import EndReason
@@ -52,7 +53,6 @@ from checkpointd.secondary.machine.states import (
     FailoverPolicy,
     FailoverStep,
     MachineState,
-    SecondaryState,
 )
 from checkpointd.util import failpoints
 from checkpointd.util.problem import Problem

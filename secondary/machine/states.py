@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import Enum, StrEnum, auto
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import OldGuestStatus, PeerState
@@ -19,29 +20,6 @@ if TYPE_CHECKING:
 RETRY_NS = 1_000_000_000
 # ns; retry interval for an interrupted failover. It is longer, because an operator has to fix the cause.
 RESUME_RETRY_NS = 10_000_000_000
-
-
-class SecondaryState(StrEnum):
-    WAITING = "waiting"  # no session has started in this process, and there is no replica
-    SYNCING = "syncing"  # a session has started, and no epoch is committed yet
-    STANDBY = "standby"  # the replica is one committed epoch
-    PROBING = (
-        "probing"  # the primary is unreachable: its host is probed, and fenced once all acked epochs are committed
-    )
-    ENGINE_LOST = "engine-lost"  # the primary's host is up without an engine: waiting for a new one
-    FENCING = "fencing"  # the old guest is being stopped; only a failed fence leads back
-    PEER_LOST = "peer-lost"  # in a cluster: the primary is lost, and the agent has not requested a claim yet
-    CLAIMING = "claiming"  # in a cluster: acks have stopped; the replica's disks and the claim are being stored
-    CLAIMED = "claimed"  # in a cluster: the claim is stored, and the agent's compare-and-swap decides
-    PROMOTING = "promoting"  # the old guest is stopped: the term is stored, then the guest is started here
-    ACTIVE = "active"  # the guest runs here, started by this process or an earlier one
-    ENDED = "ended"  # the guest was started here and no longer runs here
-    INVALIDATED = "invalidated"  # the replica was discarded and will never be promoted
-    FAILED = "failed"  # fencing, storing the term or starting the guest has failed, and is retried
-    FAILOVER_INTERRUPTED = (
-        "failover-interrupted"  # an earlier process died during or after fencing; there is no replica
-    )
-    QUARANTINED = "quarantined"  # after an internal error, the guest has no state machine (guest/quarantine.py)
 
 
 # States in which this host has started the guest, whether or not it still runs.

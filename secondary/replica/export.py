@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from checkpointd.secondary.replica.replica import Replica, ReplicaState
+from checkpointd.secondary.replica.replica import ImageState, Replica
 from checkpointd.util.fs import make_private_directory
 from checkpointd.wire.stream.file_io import replacing
 from checkpointd.wire.stream.writer import write_image
@@ -24,7 +24,7 @@ class ImageExporter:
 
     def export(self, uuid: str, static_records: bytes, replica: Replica) -> Path | None:
         """Write the committed epoch, if any, and return its path. Raises OSError, StreamError or UsageError."""
-        if replica.state is not ReplicaState.COMPLETE:
+        if replica.state is not ImageState.COMPLETE:
             return None
         make_private_directory(self._directory)
         path = self._directory / f"{uuid}.{replica.epoch}.xen"

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from checkpointd.secondary.replica.digests import PageDigester
 
 
-class ReplicaState(StrEnum):
+class ImageState(StrEnum):
     SYNCING = "syncing"  # there may be pages, but no committed epoch
     TORN = "torn"  # a commit is in progress, or was interrupted
     COMPLETE = "complete"  # exactly one committed epoch
@@ -57,7 +57,7 @@ class Replica(Image):
     def __init__(self, uuid: str, nr_pfns: int, budget: Budget, *, directory: Path | None = None) -> None:
         """`budget` is charged for the pre-copy buffer. Raises NoSpaceError."""
         super().__init__(uuid, nr_pfns, directory)
-        self.state = ReplicaState.SYNCING
+        self.state = ImageState.SYNCING
         self.epoch: int | None = None  # the committed epoch, if any
         self.context = b""  # its tail records: registers and platform devices
         self.devices = b""  # its device model state; empty if the guest has no device model
@@ -72,12 +72,12 @@ class Replica(Image):
         """Declare an earlier process's image file to be this epoch, which that process was promoting when it died."""
         self.populated = native.Bitmap.from_bytes(self.nr_pfns, populated)
         self.epoch, self.context, self.devices = epoch, context, devices
-        self.state = ReplicaState.COMPLETE
+        self.state = ImageState.COMPLETE
 
     @property
     def is_complete(self) -> bool:
         """Whether the image is exactly one committed epoch."""
-        return self.state is ReplicaState.COMPLETE
+        return self.state is ImageState.COMPLETE
 
     # ------------------------------------------------------------ parts
 
@@ -113,7 +113,7 @@ class Replica(Image):
         self._remove_manifest()
         if part.final:
             return
-        if self.state is ReplicaState.SYNCING:
+        if self.state is ImageState.SYNCING:
             apply_part(part, self.address, self.nr_pfns, self.populated)
             return
         if self._precopy is None:
@@ -140,7 +140,7 @@ class Replica(Image):
                 "this as a bug, with the output of `checkpointd diagnose`."
             )
         with self.lock:
-            self.state = ReplicaState.TORN
+            self.state = ImageState.TORN
             if self._precopy:
                 self._precopy.merge(self.address, self.populated)
             failpoints.point("secondary.mid-commit")
@@ -148,14 +148,14 @@ class Replica(Image):
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch
             self._mark_changed(part)
-            self.state = ReplicaState.COMPLETE
+            self.state = ImageState.COMPLETE
             commit_disks()
         self.discard_precopy()
         return audit(part[AUDIT], self.address, self.populated, key)
 
     def invalidate_epoch(self) -> None:
         """Invalidate the committed epoch. Its pages and the pre-copy buffer become the base of the current sync."""
-        self.state = ReplicaState.SYNCING
+        self.state = ImageState.SYNCING
         self.epoch = None
         self.context = self.devices = b""
         if self._precopy:

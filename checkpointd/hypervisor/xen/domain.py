@@ -104,7 +104,7 @@ class XenDomain:
         self._domain: Any = None  # struct xen_domain *, None once closed
         self._asked: engine_state.SuspendMarker | None = None
         self._asked_ns: Any = None  # the memory of _asked, which the C code writes
-        self._state = engine_state.EngineState(info.uuid, info.domid, identify())
+        self._state = engine_state.SavedEngineState(info.uuid, info.domid, identify())
         self._state_lock = threading.Lock()  # the supervisor handle's thread also writes the state
         self._supervisor = SupervisorHandle(
             info.domid,

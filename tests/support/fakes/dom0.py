@@ -30,7 +30,7 @@ class FakeSupervisor:
 
     def __init__(self, domid: int, uuid: str, run_dir: Path, lock: engine_state.DomainLock, **_: Any) -> None:
         self._domid, self._run_dir = domid, run_dir
-        self.state_at_stop: engine_state.EngineState | None = None  # the state file when heartbeats stopped
+        self.state_at_stop: engine_state.SavedEngineState | None = None  # the state file when heartbeats stopped
         self.detached = False
         self.final_message: object = None  # the final message that was handed over
 
@@ -124,5 +124,5 @@ class Attached:
         return self.domain._supervisor
 
     @property
-    def state(self) -> engine_state.EngineState | None:
+    def state(self) -> engine_state.SavedEngineState | None:
         return engine_state.load(self.run_dir, DOMID)

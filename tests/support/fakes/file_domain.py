@@ -119,7 +119,9 @@ def engine(directory: Path, run_dir: Path, timeout: float) -> None:
         command = (*PROGRAM, str(directory))
         handle = SupervisorHandle(DOMID, UUID, run_dir, lock, disks=ops.has(KERNEL), timeout=timeout, command=command)
         pid = handle.start()
-        engine_state.store(run_dir, engine_state.EngineState(UUID, DOMID, identify(), SERVER, pid, start_time(pid)))
+        engine_state.store(
+            run_dir, engine_state.SavedEngineState(UUID, DOMID, identify(), SERVER, pid, start_time(pid))
+        )
         for name in (f"ioreq-{SERVER}", "log", "suspended"):
             ops.set(name)
         reply(str(pid))

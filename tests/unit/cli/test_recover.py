@@ -17,7 +17,7 @@ from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
 
 OTHER = "22345678-1234-4234-8234-123456789abc"
 # An engine of an earlier boot is certainly dead.
-DEAD = engine_state.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 4711, 1), SERVER)
+DEAD = engine_state.SavedEngineState(UUID, DOMID, HostIdentity("an earlier boot", 4711, 1), SERVER)
 
 
 @pytest.fixture

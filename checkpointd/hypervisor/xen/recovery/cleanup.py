@@ -242,7 +242,9 @@ class CleanupResult:
     late: float = 0.0  # s within which the guest may still suspend for the dead engine; 0: it will not
 
 
-def clean_up(run_dir: Path, state: engine_state.EngineState, ops: DomainOps, *, force: bool = False) -> CleanupResult:
+def clean_up(
+    run_dir: Path, state: engine_state.SavedEngineState, ops: DomainOps, *, force: bool = False
+) -> CleanupResult:
     """Undo the changes of the engine that left `state`, and then remove the state file. Idempotent.
 
     The caller holds the domain's lock. Every step is tried even if an earlier one fails. After a failure the state file
@@ -304,7 +306,7 @@ def _destroy(server: int, domid: int, ops: DomainOps) -> bool:
         raise IoreqServerError(str(error)) from error
 
 
-def remove_stale_state(run_dir: Path, state: engine_state.EngineState) -> None:
+def remove_stale_state(run_dir: Path, state: engine_state.SavedEngineState) -> None:
     """Remove a dead engine's state file, once no late suspend is expected. A new engine's state file stays."""
     with suppress(DomainBusyError), engine_state.DomainLock(run_dir, state.domid, timeout=0):
         left = engine_state.load(run_dir, state.domid)
@@ -320,7 +322,7 @@ def late_suspend_window(pending: float | None) -> float:
 
 
 def _leave_to(
-    saver: str, run_dir: Path, state: engine_state.EngineState, pending: float | None, ops: DomainOps
+    saver: str, run_dir: Path, state: engine_state.SavedEngineState, pending: float | None, ops: DomainOps
 ) -> bool:
     """Leave the guest to another tool that is saving it.
 
@@ -418,10 +420,10 @@ def _lock(run_dir: Path, domid: int, *, force: bool) -> engine_state.DomainLock:
         return engine_state.DomainLock(run_dir, domid)
 
 
-def _synthetic_state(domid: int, ops: DomainOps) -> engine_state.EngineState | None:
+def _synthetic_state(domid: int, ops: DomainOps) -> engine_state.SavedEngineState | None:
     """Return the state that an engine would have left, for a forced recovery. None: the domain does not exist."""
     domain = ops.query(domid)
-    return None if domain is None else engine_state.EngineState(domain.uuid, domid, identify())
+    return None if domain is None else engine_state.SavedEngineState(domain.uuid, domid, identify())
 
 
 def await_late_suspend(
@@ -440,7 +442,7 @@ def await_late_suspend(
     return []
 
 
-def poll_late_suspend(run_dir: Path, state: engine_state.EngineState, ops: DomainOps) -> list[str] | None:
+def poll_late_suspend(run_dir: Path, state: engine_state.SavedEngineState, ops: DomainOps) -> list[str] | None:
     """Resume a guest if it has suspended late for a dead engine. Returns the steps that were performed, or None if the
     guest may still suspend.
     """
@@ -451,7 +453,7 @@ def poll_late_suspend(run_dir: Path, state: engine_state.EngineState, ops: Domai
         return None  # a new engine holds the lock and resumes the guest itself, unless its attach fails
 
 
-def resume_late_suspend(state: engine_state.EngineState, ops: DomainOps) -> list[str] | None:
+def resume_late_suspend(state: engine_state.SavedEngineState, ops: DomainOps) -> list[str] | None:
     """Like poll_late_suspend(), for a caller that holds the domain's lock."""
     domain = ops.query(state.domid)
     if domain is None or domain.uuid != state.uuid or domain.ended:

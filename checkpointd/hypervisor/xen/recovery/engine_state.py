@@ -28,7 +28,7 @@ LOCK_RETRY: Final = 0.02  # s between two attempts, because flock has no timeout
 
 @codec.serializable
 @dataclass(frozen=True, slots=True)
-class EngineState:
+class SavedEngineState:
     """One engine's changes to one domain. Written before the engine does anything that can block the guest, and
     removed once all is undone.
     """
@@ -72,7 +72,7 @@ def path_of(run_dir: Path, domid: int) -> Path:
     return run_dir / "xen" / f"{domid}.json"
 
 
-def store(run_dir: Path, state: EngineState) -> None:
+def store(run_dir: Path, state: SavedEngineState) -> None:
     """Write the state file atomically. It need not survive a power failure, because the domain does not either."""
     path = path_of(run_dir, state.domid)
     make_private_directory(path.parent)
@@ -91,11 +91,11 @@ def _write_failed(path: Path, error: OSError) -> str:
     )
 
 
-def load(run_dir: Path, domid: int) -> EngineState | None:
+def load(run_dir: Path, domid: int) -> SavedEngineState | None:
     """Read the state of a domain; None: there is none. Raises HypervisorError if the file is damaged."""
     path = path_of(run_dir, domid)
     try:
-        return codec.loads(EngineState, path.read_bytes(), lenient=True)
+        return codec.loads(SavedEngineState, path.read_bytes(), lenient=True)
     except FileNotFoundError:
         return None
     except (OSError, codec.CodecError) as error:

@@ -108,7 +108,7 @@ class EngineMonitor:
         self._last_error = ""
         self._pending_suspend: float | None = None  # engine_state.pending_suspend() when the engine was found dead
         # Identifies the dead engine to cleanup.py, which then leaves a new engine's state alone.
-        self._state = engine_state.EngineState(uuid, domid, engine)
+        self._state = engine_state.SavedEngineState(uuid, domid, engine)
         self.terminating = False  # set by SIGTERM
 
     def run(self) -> None:

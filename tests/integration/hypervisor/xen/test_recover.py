@@ -20,11 +20,11 @@ from tests.support.rigs.xen_primary import PrimaryHost
 
 
 @pytest.fixture
-def dead(host: PrimaryHost) -> engine_state.EngineState:
+def dead(host: PrimaryHost) -> engine_state.SavedEngineState:
     """The state of an engine that was killed together with its supervisor."""
     process = subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE)
     assert process.stdin is not None
-    state = engine_state.EngineState(UUID, DOMID, identify(process.pid), SERVER)
+    state = engine_state.SavedEngineState(UUID, DOMID, identify(process.pid), SERVER)
     process.stdin.close()
     process.wait(TIMEOUT)
     for name in (f"ioreq-{SERVER}", "log", "requested"):
@@ -33,7 +33,7 @@ def dead(host: PrimaryHost) -> engine_state.EngineState:
     return state
 
 
-def test_recover_cleans_up_and_is_idempotent(host: PrimaryHost, dead: engine_state.EngineState) -> None:
+def test_recover_cleans_up_and_is_idempotent(host: PrimaryHost, dead: engine_state.SavedEngineState) -> None:
     assert recover(host.run_dir, DOMID, host.domain, timeout=0) == [
         f"destroyed ioreq server {SERVER}",
         "withdrew the request to suspend",
@@ -43,7 +43,7 @@ def test_recover_cleans_up_and_is_idempotent(host: PrimaryHost, dead: engine_sta
     assert recover(host.run_dir, DOMID, host.domain, timeout=0) == []
 
 
-def test_recover_resumes_late_suspend(host: PrimaryHost, dead: engine_state.EngineState) -> None:
+def test_recover_resumes_late_suspend(host: PrimaryHost, dead: engine_state.SavedEngineState) -> None:
     slept: list[float] = []
 
     def sleep(seconds: float) -> None:
@@ -57,7 +57,7 @@ def test_recover_resumes_late_suspend(host: PrimaryHost, dead: engine_state.Engi
 
 
 def test_recover_waits_for_late_suspend_as_long_as_the_engine_would(
-    host: PrimaryHost, dead: engine_state.EngineState
+    host: PrimaryHost, dead: engine_state.SavedEngineState
 ) -> None:
     engine_state.SuspendMarker(host.run_dir, DOMID, late=600.0).close()
     now = 0.0
@@ -72,7 +72,9 @@ def test_recover_waits_for_late_suspend_as_long_as_the_engine_would(
     assert done[-1] == "resumed the guest, which had suspended late"
 
 
-def test_recover_leaves_suspend_requested_by_another_tool(host: PrimaryHost, dead: engine_state.EngineState) -> None:
+def test_recover_leaves_suspend_requested_by_another_tool(
+    host: PrimaryHost, dead: engine_state.SavedEngineState
+) -> None:
     host.domain.drop("requested")
 
     def sleep(seconds: float) -> None:
@@ -85,7 +87,7 @@ def test_recover_leaves_suspend_requested_by_another_tool(host: PrimaryHost, dea
 
 
 def test_recover_does_not_resume_guest_when_save_starts_meanwhile(
-    host: PrimaryHost, dead: engine_state.EngineState, monkeypatch: pytest.MonkeyPatch
+    host: PrimaryHost, dead: engine_state.SavedEngineState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another tool requests a suspend as soon as the dead engine's request is withdrawn, and starts to save the
     guest.
@@ -106,7 +108,7 @@ def test_recover_does_not_resume_guest_when_save_starts_meanwhile(
 
 
 def test_recover_without_pending_suspend_leaves_suspend_and_request(
-    host: PrimaryHost, dead: engine_state.EngineState
+    host: PrimaryHost, dead: engine_state.SavedEngineState
 ) -> None:
     """The engine was not taking checkpoints when xl save started."""
     engine_state.SuspendMarker(host.run_dir, DOMID).close()
@@ -123,7 +125,7 @@ def test_recover_without_pending_suspend_leaves_suspend_and_request(
 
 @pytest.mark.parametrize("pending", [0.0, 5.0])
 def test_recover_during_save_removes_only_ioreq_server(
-    host: PrimaryHost, dead: engine_state.EngineState, pending: float
+    host: PrimaryHost, dead: engine_state.SavedEngineState, pending: float
 ) -> None:
     engine_state.SuspendMarker(host.run_dir, DOMID, pending).close()
     for name in ("saver", "suspended"):
@@ -139,7 +141,7 @@ def test_recover_during_save_removes_only_ioreq_server(
 
 @pytest.mark.parametrize("suspended", [True, False])
 def test_recover_leaves_contested_suspend_and_reports_it(
-    host: PrimaryHost, dead: engine_state.EngineState, *, suspended: bool
+    host: PrimaryHost, dead: engine_state.SavedEngineState, *, suspended: bool
 ) -> None:
     host.domain.drop("requested")
     for name in ("saver", "suspended"):
@@ -191,7 +193,7 @@ def test_recover_without_engine_state_changes_nothing_unless_forced(host: Primar
 
 @pytest.mark.parametrize("fate", ["gone", "another", "ended"])
 def test_recover_of_vanished_domain_only_removes_state(
-    host: PrimaryHost, dead: engine_state.EngineState, fate: str, monkeypatch: pytest.MonkeyPatch
+    host: PrimaryHost, dead: engine_state.SavedEngineState, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.domain.set("suspended")
     if fate == "another":  # its domid was given to another guest
@@ -203,7 +205,7 @@ def test_recover_of_vanished_domain_only_removes_state(
     assert host.domain.has("suspended")
 
 
-def test_clean_up_continues_after_failed_step(host: PrimaryHost, dead: engine_state.EngineState) -> None:
+def test_clean_up_continues_after_failed_step(host: PrimaryHost, dead: engine_state.SavedEngineState) -> None:
     host.domain.set(f"fail-ioreq-{SERVER}")
     with pytest.raises(HypervisorError, match="ioreq"):
         clean_up(host.run_dir, dead, host.domain)

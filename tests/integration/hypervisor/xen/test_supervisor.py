@@ -181,7 +181,7 @@ def test_final_message_stops_once_guest_is_protected_again(rig: Rig, host: Prima
     host.send(engine, "detach reboot")
     assert host.reply(engine) == "detached"
     until(lambda: bool(received(rig, End)), "messages from the supervisor")
-    engine_state.store(host.run_dir, engine_state.EngineState(UUID, DOMID + 1, identify(engine.pid)))
+    engine_state.store(host.run_dir, engine_state.SavedEngineState(UUID, DOMID + 1, identify(engine.pid)))
     host.wait_gone(host.supervisors[0])
 
 
@@ -253,7 +253,7 @@ def test_delayed_supervisor_leaves_next_engine_alone(host: PrimaryHost) -> None:
         dead = identify(process.pid)
         process.kill()
     monitor = EngineMonitor(dead, DOMID, UUID, host.run_dir, None, host.domain, timeout=TIMEOUT, connect=NO_CONNECT)
-    engine_state.store(host.run_dir, engine_state.EngineState(UUID, DOMID, identify(), SERVER))
+    engine_state.store(host.run_dir, engine_state.SavedEngineState(UUID, DOMID, identify(), SERVER))
     for name in ("suspended", "requested", "log", f"ioreq-{SERVER}"):
         host.domain.set(name)
     output_state.store(

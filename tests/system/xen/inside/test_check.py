@@ -101,7 +101,7 @@ def test_check_paused_or_missing_guest_is_refused(tmp_path: Path, idle: int) -> 
 def test_check_state_of_a_dead_engine_is_a_warning(tmp_path: Path, idle: int) -> None:
     gone = HostIdentity(boot_id(), os.getpid(), 1)  # no process with this PID started at that time
     uuid = xl("list", "-v", NAME).split()[-1]
-    engine_state.store(tmp_path / "run", engine_state.EngineState(uuid, idle, gone))
+    engine_state.store(tmp_path / "run", engine_state.SavedEngineState(uuid, idle, gone))
     code, items = check(tmp_path, idle)
     assert code == 0
     assert items["engine"][0]["verdict"] == "warning"

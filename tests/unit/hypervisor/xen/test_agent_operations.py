@@ -142,7 +142,7 @@ def test_suspended_domain_is_running_only_with_live_engine(
         (DEAD, (DomainState.PAUSED, True)),
     ):
         if engine:
-            engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, engine))
+            engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, engine))
         guest = hypervisor.guests()[UUID]
         assert (guest.state, guest.abandoned) == expected
 
@@ -217,7 +217,7 @@ def test_resume_lets_domain_run(
     if suspended_by:
         dom0.stop(SUSPEND)
     if suspended_by == "a dead engine":
-        engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, DEAD))
+        engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, DEAD))
     if paused:
         hypervisor.pause(info_of())
     for _ in range(2):
@@ -226,7 +226,7 @@ def test_resume_lets_domain_run(
 
 
 def test_resume_with_live_engine_is_refused(dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path) -> None:
-    engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, identify()))
+    engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, identify()))
     dom0.stop(SUSPEND)
     with pytest.raises(DomainBusyError):
         hypervisor.resume(info_of())
@@ -299,7 +299,7 @@ def test_domain_that_dead_engine_left_suspended_is_held_and_resumed(
     own(local)
     dom0.stop(SUSPEND)
     assert not guest(local).held, "`xl save` has suspended it"
-    engine_state.store(tmp_path, engine_state.EngineState(UUID, DOMID, DEAD))
+    engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, DEAD))
     assert guest(local).held
     assert local.execute(a.ResumeGuest(UUID)) is None
     assert not dom0.suspended

@@ -463,7 +463,7 @@ def test_close_keeps_dirty_log_of_another_process(dom0: Dom0, attached: Attached
 
 
 def test_cleanup_without_xenstored_resumes_guest(
-    dom0: Dom0, ops: XenDomainOps, dead: engine_state.EngineState, tmp_path: Path
+    dom0: Dom0, ops: XenDomainOps, dead: engine_state.SavedEngineState, tmp_path: Path
 ) -> None:
     """The resume must precede every xenstore access."""
     dom0.stop()
@@ -476,9 +476,9 @@ def test_cleanup_without_xenstored_resumes_guest(
 
 
 @pytest.fixture
-def dead(tmp_path: Path, ops: XenDomainOps) -> engine_state.EngineState:
+def dead(tmp_path: Path, ops: XenDomainOps) -> engine_state.SavedEngineState:
     """An engine that died after it had asked the guest to suspend, less than a minute ago."""
-    state = engine_state.EngineState(UUID, DOMID, HostIdentity("an earlier boot", 1, 1))
+    state = engine_state.SavedEngineState(UUID, DOMID, HostIdentity("an earlier boot", 1, 1))
     engine_state.store(tmp_path, state)
     engine_state.SuspendMarker(tmp_path, DOMID, late=60.0).close()
     return state
@@ -487,7 +487,7 @@ def dead(tmp_path: Path, ops: XenDomainOps) -> engine_state.EngineState:
 def test_late_suspend_for_dead_engine_is_resumed_by_next_engine(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
-    dead: engine_state.EngineState,
+    dead: engine_state.SavedEngineState,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -508,7 +508,10 @@ def test_late_suspend_for_dead_engine_is_resumed_by_next_engine(
 
 
 def test_late_suspend_during_xl_query_is_resumed_immediately(
-    dom0: Dom0, hypervisor: hypervisors.XenHypervisor, dead: engine_state.EngineState, monkeypatch: pytest.MonkeyPatch
+    dom0: Dom0,
+    hypervisor: hypervisors.XenHypervisor,
+    dead: engine_state.SavedEngineState,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(cleanup, "LATE_SUSPEND", 0.0)
 
@@ -525,7 +528,7 @@ def test_late_suspend_during_xl_query_is_resumed_immediately(
 def test_late_suspend_during_attach_is_resumed(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
-    dead: engine_state.EngineState,
+    dead: engine_state.SavedEngineState,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -546,7 +549,7 @@ def test_pending_suspend_survives_cleanup_and_failed_attach(
     dom0: Dom0,
     hypervisor: hypervisors.XenHypervisor,
     ops: XenDomainOps,
-    dead: engine_state.EngineState,
+    dead: engine_state.SavedEngineState,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -607,7 +610,7 @@ def test_supervisor_poll_drains_watch_events_and_keeps_their_count(dom0: Dom0, o
 
 def test_supervisor_pid_reused_by_another_process_is_not_running() -> None:
     own = identify()
-    state = engine_state.EngineState(UUID, DOMID, own, supervisor_pid=own.pid, supervisor_started=own.start_time)
+    state = engine_state.SavedEngineState(UUID, DOMID, own, supervisor_pid=own.pid, supervisor_started=own.start_time)
     assert state.supervisor_running
     assert not replace(state, supervisor_started=own.start_time - 1).supervisor_running
 

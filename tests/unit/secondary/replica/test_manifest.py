@@ -18,7 +18,7 @@ from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, ZERO
-from checkpointd.secondary.replica import ImageFiles, Replica, ReplicaState
+from checkpointd.secondary.replica import ImageFiles, ImageState, Replica
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire.stream.libxl import LibxlType
@@ -62,7 +62,7 @@ class Restorer:
         raise NoCompleteCheckpointError("nothing is here")
 
     def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
-        assert replica.state is ReplicaState.COMPLETE
+        assert replica.state is ImageState.COMPLETE
         page = b"".join(bytes(contents) for _, contents in replica.pages())
         self.started.append((info, replica.epoch, replica.context, replica.devices, page, paused))
         return replace(info, domid=9)

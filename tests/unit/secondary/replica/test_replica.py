@@ -21,7 +21,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO, Part
-from checkpointd.secondary.replica import NoSpaceError, Replica, ReplicaState
+from checkpointd.secondary.replica import ImageState, NoSpaceError, Replica
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
@@ -119,10 +119,10 @@ def commit(replica: Replica, part: Part) -> tuple[int, tuple[int, ...]]:
 def test_first_sync_writes_directly_to_image(replica: Replica, budget: Budget) -> None:
     replica.admit(load(1, 0, final=False, data={1: page(1), 699: page(2)}, zero=[3]))
     assert budget.used == 0
-    assert replica.state is ReplicaState.SYNCING
+    assert replica.state is ImageState.SYNCING
     assert replica.populated
     commit(replica, load(1, 1, data={1: page(5)}, gone=[699]))
-    assert (replica.state, replica.epoch, replica.context) == (ReplicaState.COMPLETE, 1, TAIL)
+    assert (replica.state, replica.epoch, replica.context) == (ImageState.COMPLETE, 1, TAIL)
     assert contents(replica) == {1: page(5), 3: bytes(4096)}
 
 
@@ -156,7 +156,7 @@ def test_commit_after_part_of_other_epoch_raises(replica: Replica) -> None:
     replica.admit(load(3, 0, final=False, data={4: page(4)}))
     with pytest.raises(StateError, match="mixed with parts of epoch 3"):
         replica.commit(late, KEY)
-    assert (replica.state, contents(replica)) == (ReplicaState.COMPLETE, {1: page(1)})
+    assert (replica.state, contents(replica)) == (ImageState.COMPLETE, {1: page(1)})
 
 
 @settings(max_examples=40, deadline=None)
@@ -179,9 +179,9 @@ def test_random_epochs_match_dict_model(seed: int) -> None:
             made = load(epoch, number, final=final, data=data, zero=zero, gone=gone)
             apply(making, data, zero, gone)
             replica.admit(made)
-            if replica.state is ReplicaState.COMPLETE:
+            if replica.state is ImageState.COMPLETE:
                 assert replica.epoch == last
-        if dice.random() < 0.3 and replica.state is ReplicaState.COMPLETE:
+        if dice.random() < 0.3 and replica.state is ImageState.COMPLETE:
             continue  # aborted before its commit
         replica.commit(made, KEY)
         committed, last = making, epoch
@@ -229,7 +229,7 @@ def test_precopy_buffer_over_budget_raises_and_changes_nothing() -> None:
     assert contents(replica) == {1: page(1)}
     replica.invalidate_epoch()  # as the state machine decides then
     assert budget.used == 0
-    assert replica.state is ReplicaState.SYNCING
+    assert replica.state is ImageState.SYNCING
     replica.admit(big)
     commit(replica, load(2, 2, data={40: page(40)}))
     assert contents(replica) == {**{pfn: page(pfn) for pfn in range(20)}, 40: page(40)}
@@ -293,7 +293,7 @@ def test_image_of_earlier_process_serves_digests(tmp_path: Path, budget: Budget)
     first.close()
 
     second = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    assert (second.state, second.epoch) == (ReplicaState.SYNCING, None)  # good for its digests only
+    assert (second.state, second.epoch) == (ImageState.SYNCING, None)  # good for its digests only
     assert second.digests(KEY, 0, 64)[16:48] == KEY.digest(page(1)) + KEY.digest(page(2))
     part = load(9, data={2: page(3)}, gone=[pfn for pfn in range(NR_PFNS) if pfn not in (1, 2)])
     second.admit(part)
@@ -385,7 +385,7 @@ def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
     with pytest.raises(failpoints.InjectedFault):
         replica.commit(part, KEY)
     failpoints.arm("")
-    assert replica.state is ReplicaState.TORN
+    assert replica.state is ImageState.TORN
     with pytest.raises(StateError, match="not a complete epoch"):
         restorer.start(info, replica, paused=False)
     replica.commit(part, KEY)

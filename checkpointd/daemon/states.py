@@ -1,0 +1,38 @@
+"""The states of a guest in each role. They are public: the status, the metrics and the history contain them."""
+
+from enum import StrEnum
+
+
+class PrimaryState(StrEnum):
+    CONNECTING = "connecting"  # the secondary has not accepted the new session yet
+    SYNCING = "syncing"  # the secondary has no epoch of this session, or only an outdated one
+    PROTECTED = "protected"  # the secondary can run the guest from a recent epoch
+    DISCONNECTED = "disconnected"  # heartbeats or acks have timed out: nothing is sent, and output stays buffered
+    INVALIDATING = "invalidating"  # the secondary is invalidating its replica; a new session follows
+    UNPROTECTED = "unprotected"  # the secondary has exited or was fenced (--on-peer-loss)
+    HANDED_OVER = "handed-over"  # the guest is paused at the last epoch of a switchover, which the secondary may start
+    STOPPING = "stopping"  # the engine exits once the secondary has invalidated its replica
+    STOPPED = "stopped"
+
+
+class SecondaryState(StrEnum):
+    WAITING = "waiting"  # no session has started in this process, and there is no replica
+    SYNCING = "syncing"  # a session has started, and no epoch is committed yet
+    STANDBY = "standby"  # the replica is one committed epoch
+    PROBING = (
+        "probing"  # the primary is unreachable: its host is probed, and fenced once all acked epochs are committed
+    )
+    ENGINE_LOST = "engine-lost"  # the primary's host is up without an engine: waiting for a new one
+    FENCING = "fencing"  # the old guest is being stopped; only a failed fence leads back
+    PEER_LOST = "peer-lost"  # in a cluster: the primary is lost, and the agent has not requested a claim yet
+    CLAIMING = "claiming"  # in a cluster: acks have stopped; the replica's disks and the claim are being stored
+    CLAIMED = "claimed"  # in a cluster: the claim is stored, and the agent's compare-and-swap decides
+    PROMOTING = "promoting"  # the old guest is stopped: the term is stored, then the guest is started here
+    ACTIVE = "active"  # the guest runs here, started by this process or an earlier one
+    ENDED = "ended"  # the guest was started here and no longer runs here
+    INVALIDATED = "invalidated"  # the replica was discarded and will never be promoted
+    FAILED = "failed"  # fencing, storing the term or starting the guest has failed, and is retried
+    FAILOVER_INTERRUPTED = (
+        "failover-interrupted"  # an earlier process died during or after fencing; there is no replica
+    )
+    QUARANTINED = "quarantined"  # after an internal error, the guest has no state machine (guest/quarantine.py)
