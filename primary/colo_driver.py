@@ -22,7 +22,6 @@ from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
-from checkpointd.wire import versions
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.messages import ColoReport, ColoRequest
 from checkpointd.wire.mirror_client import MirrorLink
@@ -90,7 +89,7 @@ class ColoDriver:
     @property
     def has_left(self) -> bool:
         """See ColoPolicy.has_left."""
-        return self._policy.has_left or not self._peer_supports_colo
+        return self._policy.has_left
 
     # ------------------------------------------------------------ results of the engine's instructions
 
@@ -147,7 +146,7 @@ class ColoDriver:
         policy.tick(self._obstacle(), now)
         while policy.attempt != self._attempt:  # twice if the mirror cannot be opened
             self._restart_mirror(now)
-        if now >= self._next_request_ns and self._machine.peer_up and self._peer_supports_colo:
+        if now >= self._next_request_ns and self._machine.peer_up:
             self._next_request_ns = now + REQUEST_INTERVAL_NS
             self._control.send(ColoRequest(policy.attempt))
         self._record_change()
@@ -168,10 +167,6 @@ class ColoDriver:
             with suppress(CheckpointdError):  # the guest's host may be gone, and its mirror with it
                 self._output.close_mirror()
 
-    @property
-    def _peer_supports_colo(self) -> bool:
-        return versions.has_kind("COLO_REQUEST", self._control.version or 0)
-
     def _obstacle(self) -> Problem | None:
         machine = self._machine
         if machine.switching:
@@ -181,7 +176,7 @@ class ColoDriver:
             return problems.NO_OUTPUT
         if machine.state is not PrimaryState.PROTECTED:
             return problems.NOT_PROTECTED
-        return None if self._peer_supports_colo else problems.old_protocol(self._control.version or 0)
+        return None
 
     def _check_oldest_frame(self, now: int) -> None:
         """Request a checkpoint if a frame is late, and set `deadline` to when one can next be late."""

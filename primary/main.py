@@ -147,7 +147,7 @@ def _inherit_mode(
 
 def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:
     """Grow a Xen guest's disks, and return its new description. After an error, a disk keeps its old size."""
-    from checkpointd.devices.block import resize
+    from checkpointd.devices.block.capture import resize
 
     try:
         for disk, size in resize.grow(run_dir, info.uuid).items():

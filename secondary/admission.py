@@ -48,7 +48,7 @@ class Admission:
         if info.nr_pfns > self._max_pfns or too_many:
             raise CheckpointdError(
                 f"The guest ({info.ram_pages} pages, {info.nr_pfns} pfns) is too large for the secondary's host, where "
-                f"other replicas take {others} pages. Add memory to that host, or use --replica-storage disk."
+                f"other replicas take {others} pages. Add memory to that host, or use --replica-dir."
             )
 
     def check_secondary_vms(self, replica_pages: int, vm_bytes: int) -> str | None:

@@ -91,7 +91,7 @@ def answer(
         xen=capacity.xen,
         memory_free=capacity.memory_free,
         guest_memory_free=capacity.guest_memory_free,
-        replica_storage=options.replica_storage,
+        replica_storage="disk" if options.replica_dir else "memory",
         disk_free=max(0, _free(options.replica_dir) - DISK_RESERVE) if options.replica_dir else 0,
         receive_buffer=options.receive_buffer,
         disk_journal=options.disk_journal,

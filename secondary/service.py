@@ -115,7 +115,7 @@ class SecondaryService:
         self._budget = Budget(options.receive_buffer)
         self._failover_log = FailoverLog(records)
         self._domains = LocalDomains(hypervisor, clock)
-        self._admission = Admission(hypervisor, in_memory=options.replica_storage == "memory")
+        self._admission = Admission(hypervisor, in_memory=options.replica_dir is None)
         self._exporter = ImageExporter(options.keep_images) if options.keep_images else None
         self._drivers: dict[str, GuestDriver] = {}  # by UUID
         self._quarantined: dict[str, Quarantine] = {}  # by UUID; these guests have no driver

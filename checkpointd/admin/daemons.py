@@ -6,7 +6,7 @@ The comment on each field of the status classes is its description in the refere
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -18,6 +18,7 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import PROTECTED_STATES, GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import start_rules
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util import codec, selector
 from checkpointd.util.codec import serializable
 from checkpointd.util.errors import CheckpointdError, DaemonError, NoSuchDomainError
@@ -195,30 +196,8 @@ def _with_primary(daemons: Iterable[DaemonStatus]) -> set[str]:
 
 def blocked_guests(run_dir: Path, daemons: Iterable[DaemonStatus] = ()) -> list[UnservedGuest]:
     """Return the guests whose primary has exited and left their output blocked, and that have none in `daemons`."""
-    served = _with_primary(daemons)
-    return [*_blocked_on_xen(run_dir, served), *_blocked_embedded(run_dir, served)]
-
-
-def _blocked_on_xen(run_dir: Path, served: set[str]) -> Iterator[UnservedGuest]:
-    if (run_dir / "xen").is_dir():
-        from checkpointd.hypervisor.xen.recovery import unplug  # imported late, because only Xen hosts need it
-
-        for state in unplug.blocked_outputs(run_dir):
-            if state.uuid not in served:
-                yield output_blocked(state.uuid, state.name, state.domid, f"--uuid {state.uuid}")
-
-
-def _blocked_embedded(run_dir: Path, served: set[str]) -> Iterator[UnservedGuest]:
-    if (run_dir / "embedded").is_dir():
-        from checkpointd.hypervisor.embedded import domain_dir, toolstack  # imported late: Xen hosts do not need it
-
-        for namespace, info in domain_dir.read_all(run_dir):
-            with suppress(CheckpointdError):  # the guest has just stopped, or it hangs
-                if info.uuid in served:
-                    continue
-                view = toolstack.query(info)
-                if view.buffering and not (view.engine or view.paused):
-                    yield output_blocked(info.uuid, info.name, info.domid, domain_dir.options_for(namespace, info))
+    blocked = blocked_outputs(run_dir, _with_primary(daemons))
+    return [output_blocked(guest.uuid, guest.name, guest.domid, guest.options) for guest in blocked]
 
 
 def output_blocked(uuid: str, name: str, domid: int, options: str) -> UnservedGuest:

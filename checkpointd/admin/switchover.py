@@ -18,37 +18,13 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha.store import has_primary
-from checkpointd.primary.machine import PrimaryState, problems
-from checkpointd.util import codec
-from checkpointd.util.errors import DaemonError, NoSuchDomainError, OwnershipError, UsageError
-from checkpointd.util.problem import Problem
+from checkpointd.primary.machine import problems
+from checkpointd.primary.switchover_client import POLL, switchover_status
+from checkpointd.util.errors import DaemonError, NoSuchDomainError, UsageError
 
-POLL: Final = 0.02  # s between two queries; a switchover of a small guest takes a few times as long
 # s; how long the command waits for the secondary to start the guest and for the old domain to be destroyed. Without a
 # warm domain, the toolstack reads all of the guest's memory.
 COMPLETION_TIMEOUT: Final = 300.0
-# A guest that the secondary has returned continues in a later term, with a new engine that has no result to report.
-_ENGINE_REPLACED: Final = Problem(
-    "handover-declined", "The handover was declined or overridden.", "`checkpointd history` shows why."
-)
-
-
-def hand_over(primary: DaemonEntry) -> None:
-    """Start a switchover, and return once the primary has handed the guest over. The primary limits each step.
-
-    Raises OwnershipError if the guest stays on this host, and DaemonError if the primary exits or does not respond.
-    """
-    send_command(primary, "switchover")
-    while _status(primary).state != PrimaryState.HANDED_OVER:
-        time.sleep(POLL)
-
-
-def _status(primary: DaemonEntry) -> PrimaryStatus:
-    """Query a primary during a switchover. Raises as hand_over() does."""
-    status = codec.decode(PrimaryStatus, send_command(primary, "status"), lenient=True)
-    if status.switching or (status.state == PrimaryState.STOPPED and not status.switchover_problem):
-        return status
-    raise OwnershipError(str(status.switchover_problem or problems.switchover_failed(_ENGINE_REPLACED)))
 
 
 def state_dir_of(run_dir: Path, guest: str) -> Path | None:
@@ -100,7 +76,7 @@ def _await_exit(state_dir: Path, primary: DaemonEntry, status: PrimaryStatus) ->
     deadline = time.monotonic() + COMPLETION_TIMEOUT
     while has_primary(state_dir, status.uuid):
         with suppress(DaemonError):  # it is exiting
-            status = _status(primary)
+            status = switchover_status(primary)
         if time.monotonic() > deadline:
             raise DaemonError(
                 f"The switchover of {status.name} has not completed within {COMPLETION_TIMEOUT:g} s, and continues. "

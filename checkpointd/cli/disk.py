@@ -72,7 +72,7 @@ def run(args: argparse.Namespace) -> int:
     elif args.action in ("assign", "unassign"):
         _assign(args)
     else:
-        from checkpointd.hypervisor.xen.disks import (
+        from checkpointd.hypervisor.xen.devices import (
             hotplug,  # imported late, because the other actions work without Xen
         )
 

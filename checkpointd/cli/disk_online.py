@@ -15,6 +15,7 @@ from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.hypervisor.factory import choose_backend, choose_hypervisor
 from checkpointd.util import codec, selector
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -84,7 +85,7 @@ def resize(run_dir: Path, guest: str) -> int:
     The guest's primary, if it has one, ends its session, grows the disks, and starts a new session. Raises
     VolumeSizeError, with nothing changed, if a volume of the secondary is too small; HypervisorError; DaemonError.
     """
-    from checkpointd.devices.block import resize as disks  # imported late, because `quiesce` works without Xen
+    from checkpointd.devices.block.capture import resize as disks  # imported late, because `quiesce` works without Xen
 
     primary = daemons.find(run_dir, PrimaryStatus, guest)
     uuid = primary[1].uuid if primary else _xen_uuid(run_dir, guest)
@@ -144,12 +145,5 @@ def _wait(condition: Callable[[], bool], timeout: float) -> bool:
 
 def _xen_uuid(run_dir: Path, guest: str) -> str:
     """Return the UUID of the Xen domain that `guest` selects, or `guest` itself if there is none."""
-    from checkpointd.hypervisor.xen.core import versions
-
-    if not versions.is_dom0():
-        return guest
-    from checkpointd.hypervisor.base import UnsafeOptions
-    from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-
-    domains = XenHypervisor(run_dir, UnsafeOptions(disk=False, output=False, untested=False)).domains()
+    domains = choose_hypervisor("xen", run_dir, "").domains() if choose_backend("xen").is_available() else []
     return info.uuid if (info := selector.select(guest, domains)) else guest

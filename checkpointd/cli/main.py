@@ -12,7 +12,7 @@ import importlib
 import inspect
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from checkpointd import __version__
@@ -97,10 +97,15 @@ def build_parser(command: str | None) -> Parser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command, and return its exit code (`checkpointd --help` lists them)."""
+    return exit_code_of(lambda: _run(list(sys.argv[1:] if argv is None else argv)))
+
+
+def exit_code_of(command: Callable[[], int]) -> int:
+    """Return the result of `command`. If it raises an expected error, print that and return its exit code."""
     stdio.prepare()
     try:
         try:
-            return _run(list(sys.argv[1:] if argv is None else argv))
+            return command()
         finally:
             sys.stdout.flush()  # here, where a failure can still be reported
     except errors.CheckpointdError as error:

@@ -5,10 +5,7 @@ from __future__ import annotations
 import argparse
 
 from checkpointd.cli import arguments
-from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.hypervisor.lookup import locate
-from checkpointd.hypervisor.xen.core import versions
-from checkpointd.util.errors import UsageError
+from checkpointd.hypervisor.factory import choose_backend
 
 DESCRIPTION = """\
 Resume a guest that a dead engine left suspended.
@@ -39,29 +36,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.hypervisor == "embedded" or (args.hypervisor == "auto" and not versions.is_dom0()):
-        print("Nothing to recover: the host process of an embedded guest resumes it automatically.")
-        return 0
-    from checkpointd.devices.block.nbd_server import detach_unserved
-    from checkpointd.hypervisor.xen.recovery import engine_state, unplug
-    from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps, recover
-
-    for message in detach_unserved(args.run_dir):
+    for message in choose_backend(args.hypervisor).recover(args.run_dir, arguments.guest_of(args), force=args.force):
         print(message)
-    key = locate(arguments.guest_of(args), lambda: choose_hypervisor("xen", args.run_dir, "").domains())
-    which = key._asdict()
-    domids = sorted({*engine_state.find(args.run_dir, **which), *unplug.find(args.run_dir, **which)})
-    if args.force and not domids:
-        if key.domid is None:
-            raise UsageError("No engine state names this guest, so --force needs --domid. Find it with `xl list`.")
-        domids = [key.domid]
-    if not domids:
-        print("Nothing to recover: no engine has left any state for this guest.")
-        return 0
-    for domid in domids:
-        ops = XenDomainOps()
-        done = recover(args.run_dir, domid, ops, force=args.force)
-        with engine_state.DomainLock(args.run_dir, domid):
-            output = unplug.describe(unplug.unplug_if_allowed(args.run_dir, domid, ops), arguments.guest_of(args))
-        print(f"Domain {domid}: {', '.join(done) or 'nothing to recover'}.", *filter(None, [output]))
     return 0

@@ -375,7 +375,6 @@ class SecondaryOptions(CommonOptions):
         "listen",
         "fence_command",
         "peer_timeout",
-        "replica_storage",
         "replica_dir",
         "receive_buffer",
         "unsafe_no_fencing",
@@ -411,8 +410,7 @@ class SecondaryOptions(CommonOptions):
     promote_paused: bool = setting(
         switch(), "no", "leave the guest paused after a failover, for an operator to unpause", advanced=True
     )
-    replica_storage: str = setting(choice("memory", "disk"), "memory", "where memory replicas are stored")
-    replica_dir: Path | None = setting(directory(), "", "with --replica-storage disk: directory for memory replicas")
+    replica_dir: Path | None = setting(directory(), "", "store memory replicas in this directory instead of RAM")
     keep_images: Path | None = setting(
         directory(),
         "",
@@ -442,8 +440,6 @@ class SecondaryOptions(CommonOptions):
         if self.control_port == self.bulk_port:
             yield ("control_port", "bulk_port"), "the two ports must differ"
         yield from self._fence_contradictions()
-        if (self.replica_storage == "disk") != (self.replica_dir is not None):
-            yield ("replica_storage", "replica_dir"), "--replica-storage disk and --replica-dir require each other"
 
 
 def timeout_factor() -> int:

@@ -1,7 +1,7 @@
 """The interface that the primary and the secondary use to access a hypervisor.
 
 The primary uses a Domain and its EngineSupervisor. The secondary uses a Restorer, which reads a Replica. A Hypervisor
-creates both.
+creates both, and a Backend creates the Hypervisor.
 
 Nothing in this file is called while the guest is suspended: the native checkpoint code calls the function table in
 csrc/hypervisor.h instead. The conformance tests (tests/integration/hypervisor) run on both backends, except those
@@ -11,7 +11,7 @@ marked `embedded_only`.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -241,6 +241,40 @@ class Domain(Protocol):
     def unpause(self) -> None: ...
 
     def close(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class BlockedOutput:
+    """A guest whose engine has exited and left its output blocked."""
+
+    uuid: str
+    name: str
+    domid: int
+    options: str  # select the guest for `checkpointd primary`
+
+
+class Backend(Protocol):
+    """The module backend.py of each backend: the operations that need no connection to the hypervisor. It loads no
+    compiled code until a function needs it.
+    """
+
+    def is_available(self) -> bool:
+        """Return whether this host runs the hypervisor."""
+        ...
+
+    def connect(self, run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:
+        """Raises HypervisorError."""
+        ...
+
+    def blocked_outputs(self, run_dir: Path, served: Container[str]) -> Iterator[BlockedOutput]:
+        """`served`: the UUIDs of the guests that have a primary, which are skipped."""
+        ...
+
+    def recover(self, run_dir: Path, guest: str, *, force: bool) -> Iterator[str]:
+        """Undo what a dead engine has left of a guest, and yield a message for each step (`checkpointd recover`).
+        `guest`: its name, domain ID or UUID. Raises DomainBusyError, HypervisorError and UsageError.
+        """
+        ...
 
 
 class Hypervisor(Protocol):

@@ -519,8 +519,8 @@ class CheckReply:
     xen: _ShortText  # version of Xen, such as "4.17"; "": there is no Xen
     memory_free: Count  # available to the daemon; on Xen, in dom0
     guest_memory_free: Count  # available to a guest; on Xen, in the hypervisor
-    replica_storage: _Keyword  # the daemon's --replica-storage: memory or disk
-    disk_free: Count  # in the directory that --replica-storage disk uses
+    replica_storage: _Keyword  # "disk" with --replica-dir, otherwise "memory"
+    disk_free: Count  # in --replica-dir
     receive_buffer: Count  # the daemon's --receive-buffer
     cpu_features: Annotated[
         str, Length(0, FEATURES_MAX), PRINTABLE

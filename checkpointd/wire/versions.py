@@ -40,15 +40,12 @@ class AddedField(NamedTuple):
     assumed: Any  # its JSON value in a message of an earlier version
 
 
-# A release supports its own version and the one before it. 16 is the first that can be negotiated.
-SUPPORTED = VersionRange(16, 17)
+# A release supports its own version and the one before it. 17 is the first that can be negotiated.
+SUPPORTED = VersionRange(17, 17)
 # What the versions after SUPPORTED.oldest have added. Remove an entry when all supported versions have it.
 # The first version that has each Kind, by name.
-ADDED_KINDS: dict[str, int] = {"COLO_REQUEST": 17, "COLO_REPORT": 17, "MIRROR": 17, "OUTPUT_ACK": 17}
-ADDED_FIELDS: list[AddedField] = [
-    AddedField(17, "CHECK_REPLY", ("disk_journal",), 0),
-    AddedField(17, "HELLO", ("colo",), assumed=False),
-]
+ADDED_KINDS: dict[str, int] = {}
+ADDED_FIELDS: list[AddedField] = []
 
 
 class IncompatibleVersionError(WireError):

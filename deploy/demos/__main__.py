@@ -1,17 +1,21 @@
-"""checkpointd demo: run a failover on this machine, and verify that nothing was lost."""
+"""The command line of `deploy/demo`, which runs a failover on this machine and verifies that nothing was lost."""
 
 from __future__ import annotations
 
 import argparse
 import json
 import secrets
+import shutil
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
+from checkpointd.cli.main import exit_code_of
 from checkpointd.daemon import units
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.util.errors import UsageError
+from deploy.demos import cluster, colo, scenario
 
 DESCRIPTION = """\
 Run a guest, a secondary and a primary on this machine while clients write to the guest. Kill the primary and the
@@ -29,7 +33,10 @@ With --colo, it compares a guest in Remus mode with one in COLO mode. It then ca
 the secondary VM is ahead of the last checkpoint, and verifies the promoted VM in the same way."""
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        "deploy/demo", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     kind = parser.add_mutually_exclusive_group()
     kind.add_argument("--cluster", action="store_true", help="show a cluster of three hosts instead of a pair")
     kind.add_argument("--colo", action="store_true", help="show COLO mode beside Remus")
@@ -49,6 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--work-dir", type=Path, metavar="DIR", help="directory for sockets and logs (default: one below /tmp)"
     )
     parser.add_argument("--keep", action="store_true", help="keep that directory")
+    return parser
 
 
 def _size(text: str) -> str:
@@ -57,9 +65,11 @@ def _size(text: str) -> str:
     return text
 
 
-def run(args: argparse.Namespace) -> int:
-    from deploy.demos import cluster, colo, scenario  # slow to import: not for --help
+def main(argv: Sequence[str] | None = None) -> int:
+    return exit_code_of(lambda: _run(_parser().parse_args(argv)))
 
+
+def _run(args: argparse.Namespace) -> int:
     demo = cluster.run if args.cluster else colo.run if args.colo else scenario.run
     seed = secrets.randbits(31) if args.seed is None else args.seed
     below = _short(args.work_dir)
@@ -76,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
         if args.keep:
             _print(f"Logs, keys and input logs are in {directory}")
         else:
-            _remove(directory)
+            shutil.rmtree(directory, ignore_errors=True)
     if args.json:
         print(json.dumps(result.as_dict()))
     return 0 if result.ok else 1
@@ -93,11 +103,9 @@ def _short(directory: Path | None) -> Path | None:
     return directory if directory is not None and len(str(directory.absolute())) <= 107 - _BELOW else None
 
 
-def _remove(directory: Path) -> None:
-    import shutil
-
-    shutil.rmtree(directory, ignore_errors=True)
-
-
 def _print(text: str) -> None:
-    print(text, file=sys.stdout, flush=True)
+    print(text, flush=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

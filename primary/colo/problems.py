@@ -21,14 +21,6 @@ VM_LOST = Problem(
 )
 
 
-def old_protocol(version: int) -> Problem:
-    return Problem(
-        "colo-old-protocol",
-        f"The secondary uses protocol {version}, which does not support COLO.",
-        "Upgrade checkpointd on the secondary.",
-    )
-
-
 def vm_failed(cause: Problem | None) -> Problem:
     hint = (cause and cause.hint) or "Check the secondary's log."
     return Problem("colo-vm-failed", cause.message if cause else "The secondary VM has failed.", hint)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from struct import Struct
 
 from checkpointd.daemon.status import ScrubStatus
-from checkpointd.devices.block.out_of_sync import OutOfSync, RegionRange
+from checkpointd.devices.block.capture.out_of_sync import OutOfSync, RegionRange
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch, extents

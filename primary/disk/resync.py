@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from checkpointd.devices.block.out_of_sync import RegionRange, ranges_of
+from checkpointd.devices.block.capture.out_of_sync import RegionRange, ranges_of
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.capacity import Capacity
-from checkpointd.hypervisor.xen.core.devices import Device
+from checkpointd.hypervisor.xen.devices.attached import Device
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem

@@ -33,7 +33,7 @@ from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import libraries, versions
-from checkpointd.hypervisor.xen.core.devices import devices_of
+from checkpointd.hypervisor.xen.devices.attached import devices_of
 from checkpointd.primary import main
 from checkpointd.primary.preflight.client import TIMEOUT, query_secondary
 from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
@@ -127,8 +127,8 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
 
 def _self_test(run_dir: Path) -> CheckpointdError | None:
     """Return why the running Xen is untested. May run the self-test."""
+    from checkpointd.hypervisor.xen import tested_releases
     from checkpointd.hypervisor.xen.core import lib
-    from checkpointd.hypervisor.xen.scratch import tested_releases
 
     try:
         tested_releases.require(lib.open_libs(), versions.running(), run_dir)
@@ -181,7 +181,7 @@ def _embedded_domain(info: DomainInfo) -> DomainFacts:
 def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
     from checkpointd.devices.block.kernel_modules import missing_modules
     from checkpointd.hypervisor.xen.core import lib
-    from checkpointd.hypervisor.xen.core.vifs import obstacles_for, policers_for
+    from checkpointd.hypervisor.xen.devices.vifs import obstacles_for, policers_for
     from checkpointd.hypervisor.xen.recovery import engine_state
     from checkpointd.hypervisor.xen.toolstack import autostart, xl
 

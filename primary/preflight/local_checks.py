@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.devices.block.nbd_server import RING_BYTES
+from checkpointd.devices.block.capture.nbd_server import RING_BYTES
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, Capacity
-from checkpointd.hypervisor.xen.core.devices import DISK, NETWORK, PASSTHROUGH, Device, check_devices
+from checkpointd.hypervisor.xen.devices.attached import DISK, NETWORK, PASSTHROUGH, Device, check_devices
 from checkpointd.hypervisor.xen.toolstack.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.native import DIGEST_SIZE

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from checkpointd.devices.block.out_of_sync import OutOfSync, RegionRange, ranges_of
+from checkpointd.devices.block.capture.out_of_sync import OutOfSync, RegionRange, ranges_of
 from checkpointd.devices.block.tracking.baseline import Baseline
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.native.write_log import REGION_BYTES

@@ -18,10 +18,10 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from checkpointd.daemon.status import ReplicaDiskStatus
+from checkpointd.devices.block.capture.out_of_sync import RegionRange
 from checkpointd.devices.block.io_stall import PendingCalls, Stall
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of, read_superblock
 from checkpointd.devices.block.open_volume import OpenVolume
-from checkpointd.devices.block.out_of_sync import RegionRange
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.baselines import Baselines

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from checkpointd import native
-from checkpointd.devices.block.out_of_sync import RegionRange
+from checkpointd.devices.block.capture.out_of_sync import RegionRange
 from checkpointd.secondary.receive import disk_records
 from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.util.domain_info import DomainInfo

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
-from checkpointd.devices.block.out_of_sync import RegionRange
+from checkpointd.devices.block.capture.out_of_sync import RegionRange
 from checkpointd.devices.block.tracking.baseline import region_count
 from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY, BytesLike
 

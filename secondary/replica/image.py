@@ -1,4 +1,4 @@
-"""The pages of a replica: a memfd, or a file that outlives the process (--replica-storage disk)."""
+"""The pages of a replica: a memfd, or a file that outlives the process (--replica-dir)."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ class Image:
         except (OSError, ValueError, OverflowError, MemoryError) as error:
             raise NoSpaceError(
                 f"There is no space for a replica of {nr_pfns * PAGE_SIZE} bytes: {error}. Free memory on the "
-                "secondary, or disk space with --replica-storage disk."
+                "secondary, or disk space with --replica-dir."
             ) from error
         self.fd = self._memory.fd  # for the hypervisor: a file of nr_pfns pages
         self.address = self._memory.address  # of pfn 0, mapped here
@@ -172,7 +172,7 @@ class Image:
             except OSError as error:
                 raise NoSpaceError(
                     f"There is no space for {length} more bytes of the replica: {error.strerror}. Free memory on the "
-                    "secondary, or disk space with --replica-storage disk."
+                    "secondary, or disk space with --replica-dir."
                 ) from error
             self._reserved.add(extent)
 

@@ -1,4 +1,4 @@
-"""The manifest of an image file (--replica-storage disk), written at the start of a promotion.
+"""The manifest of an image file (--replica-dir), written at the start of a promotion.
 
 It has the rest of the guest: the populated pages, the registers and devices, and the description. With it, the next
 process can complete an interrupted failover. It is valid only for this boot, so the image need not be synced.

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
 from checkpointd.admin.bench.runner import Size
+from checkpointd.devices.block.capture.nbd_server import fork_server
 from checkpointd.devices.block.nbd_device import MARGIN
-from checkpointd.devices.block.nbd_server import fork_server
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 from tests.bench.lib import lib as bench

@@ -14,7 +14,7 @@ from checkpointd.admin.daemons import guests_of, query_all
 from checkpointd.cli.main import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
-from checkpointd.devices.block import resize
+from checkpointd.devices.block.capture import resize
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError, VolumeSizeError
 from deploy.demos.rig import Rig

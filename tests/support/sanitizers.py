@@ -33,14 +33,14 @@ ASAN_OPTIONS = (
 # The default selection, as patterns below tests/unit and tests/integration. It executes code of each C file.
 TESTS = (
     "native",
-    "bench/test_bench.py",
-    "block/test_nbd_server.py",
+    "admin/bench/test_bench.py",
+    "devices/block/capture/test_nbd_server.py",
     "hypervisor/test_*.py",
     "hypervisor/embedded",
     "hypervisor/xen/colo/test_rollback.py",
     *(f"hypervisor/xen/test_{name}.py" for name in ("backend", "domain", "emulator", "inspection", "p2m", "pause")),
-    "net/test_colo.py",
-    "net/test_netbuf.py",
+    "devices/net/test_colo.py",
+    "devices/net/test_netbuf.py",
     "secondary/disk/test_files.py",
     "secondary/replica/test_replica.py",
 )

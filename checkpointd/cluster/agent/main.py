@@ -8,7 +8,6 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.admin.daemons import blocked_guests
 from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import ClusterState
@@ -17,6 +16,7 @@ from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha.store import DaemonLock
+from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import ClusterError
 
@@ -54,7 +54,7 @@ class _Process:
         self._stop: StopRequest = stack.enter_context(stop_on_signal("no guest is affected"))
         self._stop.serving(partial(wake_agent, options.run_dir))
         self.metrics = AgentMetrics()
-        self.metrics.blocked_guests = lambda: [(guest.domain, guest.uuid) for guest in blocked_guests(options.run_dir)]
+        self.metrics.blocked_guests = lambda: [(guest.name, guest.uuid) for guest in blocked_outputs(options.run_dir)]
         serve(
             stack,
             options,

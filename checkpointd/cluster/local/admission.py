@@ -50,7 +50,7 @@ def check_memory(info: DomainInfo, hypervisor: Hypervisor, secondary: SecondaryO
     """Check that the guest's replica and its domain fit into this host's free memory. Raises HypervisorError."""
     ram = info.ram_pages * PAGE_SIZE
     needed, free = PER_PFN * info.nr_pfns, available_memory()
-    if secondary.replica_storage == "memory":
+    if secondary.replica_dir is None:
         needed, free = needed + ram + ram // PAGING_SHARE + PER_DOMAIN, hypervisor.free_memory()
     elif needed <= free:
         needed, free = ram + ram // PAGING_SHARE + PER_DOMAIN, measure(hypervisor.name).guest_memory_free
@@ -73,7 +73,7 @@ def prepare(
     try:
         # The guest's last known domain may have been on this host.
         elsewhere = replace(info, host=HostIdentity("", 0, 0))
-        Admission(hypervisor, in_memory=secondary.replica_storage == "memory").require(elsewhere, 0)
+        Admission(hypervisor, in_memory=secondary.replica_dir is None).require(elsewhere, 0)
         if problem := records.load(info.uuid).conflict:
             return problem
         if hypervisor.name == "xen":

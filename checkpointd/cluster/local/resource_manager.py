@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import checkpointd
-from checkpointd.admin.switchover import hand_over
 from checkpointd.cluster.local import volumes
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
@@ -42,6 +41,7 @@ from checkpointd.ha.ownership import TRACKED, PeerAddress, Side
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.primary.switchover_client import hand_over
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
 from checkpointd.util.clock import MONOTONIC, Clock

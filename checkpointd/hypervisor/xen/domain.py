@@ -13,13 +13,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from checkpointd.devices.block.mirror import MirroredDisks
+from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.net.base import NullOutput, OutputBuffer
 from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, UnsafeOptions
 from checkpointd.hypervisor.xen.core import migration_detect
-from checkpointd.hypervisor.xen.core.devices import Device, device_changes, devices_of, require_supported, unbufferable
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
-from checkpointd.hypervisor.xen.core.vifs import GuestNetwork, obstacles_for
+from checkpointd.hypervisor.xen.devices.attached import (
+    Device,
+    device_changes,
+    devices_of,
+    require_supported,
+    unbufferable,
+)
+from checkpointd.hypervisor.xen.devices.vifs import GuestNetwork, obstacles_for
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for

@@ -17,11 +17,11 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, DomainState, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.capacity import available_memory
-from checkpointd.hypervisor.xen import inspection
+from checkpointd.hypervisor.xen import inspection, tested_releases
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.core import migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
-from checkpointd.hypervisor.xen.disks import config as disk_config
+from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.last_domain import LastDomains
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
@@ -29,7 +29,6 @@ from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import BUILDERS, XlRestorer
-from checkpointd.hypervisor.xen.scratch import tested_releases
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name

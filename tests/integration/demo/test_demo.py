@@ -18,10 +18,9 @@ import pytest
 
 from checkpointd.daemon import control, registry
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.util.spawn import module_command
 from deploy.demos import scenario
 from deploy.demos.rig import Daemon
-from tests.support import timeouts
+from tests.support import ROOT, timeouts
 from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
 from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
@@ -63,10 +62,10 @@ def users_of(directory: Path) -> list[str]:
     ],
 )
 def test_demo_interrupted_exits_and_cleans_up(short: Path, number: signal.Signals, to_all: bool, code: int) -> None:
-    command = [sys.executable, "-m", "checkpointd.cli.main", "demo", "--work-dir", str(short)]
+    command = [sys.executable, "-m", "deploy.demos", "--work-dir", str(short)]
     # A shell's background jobs ignore it, and so would all that this one starts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as demo:
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as demo:
         try:
             assert demo.stdout is not None
             while "protected " not in (line := demo.stdout.readline()):  # a row of statistics: the clients are running
@@ -97,9 +96,9 @@ def time_out(secondary: registry.DaemonEntry) -> None:
 
 def run_demo(directory: Path, failure: str, *options: str) -> Any:
     """Run a demo, and expire the heartbeat timeout after it has printed `failure`. Check and return its result."""
-    command = module_command("checkpointd.cli.main", "demo", "--json", "--memory=8MiB", f"--work-dir={directory}")
+    command = (sys.executable, "-m", "deploy.demos", "--json", "--memory=8MiB", f"--work-dir={directory}")
     lines = []
-    with subprocess.Popen([*command, *options], stdout=subprocess.PIPE, text=True) as demo:
+    with subprocess.Popen([*command, *options], cwd=ROOT, stdout=subprocess.PIPE, text=True) as demo:
         try:
             for line in demo.stdout or ():
                 lines.append(line)

@@ -16,7 +16,6 @@ from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.primary.machine.scheduler import ColoInterval
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError
-from checkpointd.wire import versions
 from checkpointd.wire.frames import OutputAck
 from checkpointd.wire.mirror_client import MirrorLink
 from tests.support.processes import until
@@ -129,14 +128,6 @@ def test_mirror_that_cannot_be_opened_gives_remus(pair: Pair, monkeypatch: pytes
     monkeypatch.setattr(EmbeddedOutput, "open_mirror", fail)
     _, engine = start(pair)
     await_reason(engine, "colo-mirror-failed")
-    engine.acked_beyond(2)
-
-
-def test_secondary_of_previous_protocol_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(versions, "SUPPORTED", versions.VersionRange(16, 16))
-    client, engine = start(pair)
-    await_reason(engine, "colo-old-protocol")
-    client.set("key", "value")
     engine.acked_beyond(2)
 
 

@@ -208,9 +208,7 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtur
     monkeypatch.setattr(EmbeddedRestorer, "boot", lambda *_: BOOTED_DOMID)
     (tmp_path / "xvda").write_bytes(bytes(SIZE))
     with lab_in(tmp_path) as lab:
-        lab.restart_secondary(
-            **{"replica_storage": "disk", "engine_restart_timeout": 10**15, **getattr(request, "param", {})}
-        )
+        lab.restart_secondary(**{"engine_restart_timeout": 10**15, **getattr(request, "param", {})})
         pair = Pair(lab, vms)
         yield pair
         pair.mirror.close()
@@ -287,7 +285,7 @@ def test_exit_keeps_vm_that_has_acked_output_until_invalidation_or_promotion(pai
     assert not pair.checkpoint_started
 
 
-@pytest.mark.parametrize("pair", [{"replica_storage": "memory", "disk_journal": SIZE}], indirect=True)
+@pytest.mark.parametrize("pair", [{"disk_journal": SIZE}], indirect=True)
 def test_vm_gives_its_memory_to_a_later_replica_at_the_next_checkpoint(pair: Pair) -> None:
     admission = pair.secondary.service._admission
     admission._memory = 2 * GUEST.ram_pages * PAGE_SIZE + SIZE + COMPARATOR_MEMORY  # the replica and its VM
@@ -435,7 +433,7 @@ def test_restart_during_promotion_of_vm_does_not_start_image(pair: Pair) -> None
     pair.ack_output()
     failpoints.arm("secondary.before-start=fail+again")
     pair.fail_over(SecondaryState.FAILED)
-    pair.lab.restart_secondary(replica_storage="disk")
+    pair.lab.restart_secondary()
     failpoints.arm("")
     pair.secondary = pair.lab.secondary
     assert "Boot the guest on this host" in pair.secondary.wait_state(SecondaryState.FAILED)["reason"]["message"]

@@ -133,7 +133,6 @@ def test_replica_dir_on_copy_on_write_file_system_is_refused(
                 run_dir=lab.directory,
                 control_port=0,
                 bulk_port=0,
-                replica_storage="disk",
                 replica_dir=lab.directory / "images",
             ),
             lab.secondary.service._hypervisor,
@@ -273,7 +272,7 @@ def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
 @pytest.mark.parametrize("disk", [False, True])
 def test_sync_too_large_for_precopy_buffer_drops_replica_and_continues(lab: SecondaryLab, disk: bool) -> None:
     """300 pages of pre-copy parts, where --receive-buffer holds 256."""
-    on_disk = {"replica_storage": "disk", "replica_dir": lab.directory / "images"} if disk else {}
+    on_disk = {"replica_dir": lab.directory / "images"} if disk else {}
     lab.restart_secondary(receive_buffer=1 << 20, **on_disk)
     engine = lab.engine().protect()
     for part in range(3):

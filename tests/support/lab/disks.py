@@ -49,7 +49,7 @@ def disk_scan(console: Console, after: float) -> DiskScan:
 
 
 class DiskProcesses(NamedTuple):
-    """The pids of the processes that the guest's disk writes depend on (checkpointd/devices/block/nbd_server.py)."""
+    """The pids of the processes that the guest's disk writes depend on (devices/block/capture/nbd_server.py)."""
 
     supervisor: int
     server: int

@@ -22,7 +22,7 @@ def run_inside(host: Machine, record: Callable[[str, object], None], *argv: str,
     """Run pytest in dom0 with these arguments, and with `setting` in its environment. Record the largest value of each
     property that its tests record.
     """
-    host.put(CHECKOUT, ROOT / "pyproject.toml", ROOT / "tests")
+    host.put(CHECKOUT, ROOT / "pyproject.toml", ROOT / "tests", ROOT / "deploy")
     command = shlex.join([*WITH_PRODUCT_TIMEOUTS, "timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *argv])
     # Debian's older pytest raises warnings itself, so they are not errors. Its stack dump of a slow test can crash the
     # interpreter, because it reads running frames.

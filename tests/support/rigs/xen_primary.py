@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from checkpointd.devices.block.nbd_machine import ServerState
-from checkpointd.devices.block.nbd_server import NbdServer
+from checkpointd.devices.block.capture.nbd_machine import ServerState
+from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock

@@ -99,7 +99,7 @@ class XenSecondary:
         images = folder / "images"
         on_disk: dict[str, Any] = {}
         if images.exists():
-            on_disk = {"replica_storage": "disk", "replica_dir": images}
+            on_disk = {"replica_dir": images}
         options = SecondaryOptions(
             state_dir=folder,
             run_dir=folder,

@@ -156,10 +156,14 @@ def test_cluster_commands_name_missing_packages_and_work_with_debians(debian: Pa
     assert "alpha joined (1 host)" in inside(debian, script, isolated=True)
 
 
-def test_package_has_agent_unit_and_manual_pages(package: Path) -> None:
+def test_package_has_agent_unit_runbook_and_manual_pages(package: Path) -> None:
     files = run("dpkg-deb", "--contents", package)
     pages = (f"man8/checkpointd-{command}.8.gz" for command in ("agent", "cluster", "protect", "switchover", "drain"))
-    assert [name for name in ("system/checkpointd.service", *pages) if name not in files] == []
+    assert [
+        name
+        for name in ("system/checkpointd.service", "consoles/checkpointd-runbook.html", *pages)
+        if name not in files
+    ] == []
 
 
 def test_upgrade_keeps_daemons_running_and_failover_works(debian: Path, later: Path) -> None:

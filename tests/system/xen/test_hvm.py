@@ -117,7 +117,7 @@ def test_saved_hvm_guest_is_restored_by_xl(rig: Rig, guest: Guest) -> None:
 
 def differing_pages(rig: Rig, running: RunningGuest, *argv: str) -> int:
     """Replicate the guest for some epochs, and return the number of replica pages that differ from its memory."""
-    rig.a.put(CHECKOUT, ROOT / "tests")
+    rig.a.put(CHECKOUT, ROOT / "tests", ROOT / "deploy")
     console = f"{CONSOLES}/guest-{running.guest.name}.log"
     script = f"{CHECKOUT}/tests/system/xen/inside/replica_at.py {running.domid} {console} {' '.join(argv)}"
     result = rig.a.ssh(f"PYTHONPATH={CHECKOUT} {VENV}/bin/python {script}", timeout=COMPARE_LIMIT)

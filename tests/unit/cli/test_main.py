@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -64,7 +63,6 @@ def test_every_command_has_run_and_help(command: str, capsys: pytest.CaptureFixt
         (["primary", "--domid"], "argument --domid: expected one argument"),
         (["primary", "--frob", "4"], "--frob: no such option"),
         (["secondary", "--peer-timeout", "1"], "--peer-timeout: '1' is not a duration"),
-        (["demo", "--memory", "3"], "--memory: '3' is not a size"),
         (["guest", "--namespace", "a/b"], "--namespace: 'a/b' is not a name"),  # a primary could not select it
         (["save", "--domid", "4", "--namespace", "", "x"], "--namespace: '' is not a name"),
         (["guest", "--replay", "x", "--until", "9" * 20], "--until: '99999999999999999999' is not an integer"),
@@ -73,13 +71,6 @@ def test_every_command_has_run_and_help(command: str, capsys: pytest.CaptureFixt
 def test_invalid_usage_exits_with_code_2(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(*argv) == 2
     assert expected in capsys.readouterr().err
-
-
-def test_demo_with_failing_guest_prints_the_guests_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run("demo", "--memory", "4KiB", "--work-dir", str(tmp_path)) == 1
-    output = capsys.readouterr().err
-    assert output.startswith("checkpointd: guest4 did not start. Fix the cause in its log below, then retry.\n")
-    assert "--memory must be a multiple of 4KiB, from 64KiB" in output
 
 
 @pytest.mark.parametrize(

@@ -289,11 +289,9 @@ def test_every_choice_is_accepted() -> None:
 
 
 def test_secondary_conflicting_options_are_rejected() -> None:
-    with pytest.raises(UsageError, match="--replica-storage, --replica-dir"):
-        secondary("--replica-storage", "disk")
     with pytest.raises(UsageError, match="the two ports must differ"):
         secondary("--control-port", "1", "--bulk-port", "1")
-    assert secondary("--replica-storage", "disk", "--replica-dir", "/x").replica_dir == Path("/x")
+    assert secondary("--replica-dir", "/x").replica_dir == Path("/x")
 
 
 def test_switch_flag_can_override_environment_with_no() -> None:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import tempfile
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from checkpointd.cli.main import main
 from checkpointd.hypervisor.embedded.kv import LoadReport
 from checkpointd.util.errors import UsageError
 from deploy.demos import scenario
+from deploy.demos.__main__ import main
 from deploy.demos.proof import ProofResult
 
 LAST = {"acked_epoch": 77, "pause_p50_ns": 60_000, "pause_p99_ns": 90_000, "sent_bytes": 7_000_000}
@@ -61,5 +62,18 @@ def test_report_of_a_failure_has_the_reason_and_the_seed(changes: dict[str, Any]
 
 def test_demo_unusable_work_directory_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     with tempfile.NamedTemporaryFile(dir="/tmp") as file:  # short enough for sockets
-        assert main(["demo", "--work-dir", f"{file.name}/d"]) == UsageError.exit_code
+        assert main(["--work-dir", f"{file.name}/d"]) == UsageError.exit_code
     assert "Choose another --work-dir" in capsys.readouterr().err
+
+
+def test_demo_with_failing_guest_prints_the_guests_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--memory", "4KiB", "--work-dir", str(tmp_path)]) == 1
+    output = capsys.readouterr().err
+    assert output.startswith("checkpointd: guest4 did not start. Fix the cause in its log below, then retry.\n")
+    assert "--memory must be a multiple of 4KiB, from 64KiB" in output
+
+
+def test_demo_invalid_size_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["--memory", "3"])
+    assert "--memory: '3' is not a size" in capsys.readouterr().err

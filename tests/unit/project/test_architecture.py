@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from importlib.util import resolve_name
@@ -18,16 +18,13 @@ PRODUCT = ROOT / "checkpointd"
 # A package may import only from later layers.
 LAYERS = (
     "cli",
-    "bench",
+    "admin",
     "cluster",
-    "admin snapshot preflight",
-    "demo",
     "primary secondary",
     "hypervisor",
     "ha daemon",
-    "net",
     "wire",
-    "block stream",
+    "devices",
     "native",
     "util",
 )
@@ -53,18 +50,20 @@ def sources(package: str) -> list[Path]:
 MODULES = {module_name(source): source for package in LAYER_OF for source in sources(package)}
 
 
-def imported_names(source: Path) -> Iterator[str]:
-    """Yield the absolute name of everything that `source` imports, also in functions and under TYPE_CHECKING."""
+@cache
+def imported_names(source: Path) -> list[str]:
+    """Return the absolute name of everything that `source` imports, also in functions and under TYPE_CHECKING."""
     package = module_name(source.with_name("__init__.py"))
+    names: list[str] = []
     for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
+            names += (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             base = resolve_name("." * node.level + (node.module or ""), package)
-            yield from (f"{base}.{alias.name}" for alias in node.names)
+            names += (f"{base}.{alias.name}" for alias in node.names)
+    return names
 
 
-@cache
 def imported_modules(source: Path) -> set[str]:
     """Return the modules of the product that `source` imports."""
     return {name if name in MODULES else name.rpartition(".")[0] for name in imported_names(source)} & MODULES.keys()
@@ -128,7 +127,16 @@ def test_only_spawn_starts_an_interpreter() -> None:
 
 def test_scripts_import_nothing_from_the_current_directory() -> None:
     """Without -P, `python -m` searches the current directory first."""
-    scripts = [path.read_text(encoding="utf-8") for path in (ROOT / "deploy").rglob("*") if path.is_file()]
-    commands = [line for text in scripts for line in text.splitlines() if re.search(r"python\S* .*-m ", line)]
+    files = [path for path in (ROOT / "deploy").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    lines = [line for path in files for line in path.read_text(encoding="utf-8").splitlines()]
+    commands = [line for line in lines if re.search(r"python\S* .*-m ", line)]
     assert len(commands) > 1
     assert [line for line in commands if " -P -m " not in line] == []
+
+
+def test_product_and_demo_do_not_import_tests() -> None:
+    def top_levels(files: Iterable[Path]) -> set[str]:
+        return {name.partition(".")[0] for source in files for name in imported_names(source)}
+
+    assert top_levels(MODULES.values()) & {"checkpointd", "deploy", "tests"} == {"checkpointd"}
+    assert top_levels((ROOT / "deploy/demos").glob("*.py")) & {"deploy", "tests"} == {"deploy"}

@@ -14,9 +14,9 @@ from checkpointd.daemon import runbook
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
+from deploy.runbook_html import anchor, page
 from tests.support import ROOT
 from tests.support.docs import generate
-from tests.support.docs.generate import anchor
 from tests.support.rigs.prometheus import DEPLOY
 
 SECTIONS = runbook.sections()
@@ -70,6 +70,7 @@ def test_every_runbook_reference_in_messages_finds_section() -> None:
 
 def test_alert_runbook_url_points_to_its_section() -> None:
     assert len(ALERTS) > 10
+    assert set(ALERTS.values()) <= set(re.findall(r'<h\d id="(.*?)"', page()))
     for alert, target in ALERTS.items():
         assert target in [anchor(title) for title, text in SECTIONS.items() if alert in runbook.names(text)]
 

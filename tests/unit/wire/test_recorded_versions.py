@@ -15,7 +15,7 @@ from checkpointd.wire.versions import AddedField, VersionRange
 from tests.support.protocol_frames import CONTROL, RECORDINGS, SEED, SESSION, TERM, frames
 
 OLDEST, NEWEST = versions.SUPPORTED
-FIRST_NEGOTIABLE = 16
+FIRST_NEGOTIABLE = 17
 EVERY_VERSION = pytest.mark.parametrize("version", range(OLDEST, NEWEST + 1))
 
 

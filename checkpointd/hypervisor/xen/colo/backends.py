@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
-from checkpointd.hypervisor.xen.core.devices import DISK
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, lib
+from checkpointd.hypervisor.xen.devices.attached import DISK
 from checkpointd.util.errors import HypervisorError
 
 INITIALISING, INIT_WAIT, CLOSING, CLOSED = "1", "2", "5", "6"  # enum xenbus_state

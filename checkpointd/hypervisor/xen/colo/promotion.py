@@ -18,10 +18,10 @@ from checkpointd.devices.net import isolated_port
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.xen.colo.rollback import end_rollbacks
-from checkpointd.hypervisor.xen.core.devices import devices_of, interfaces
 from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
-from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.devices import hotplug
+from checkpointd.hypervisor.xen.devices.attached import devices_of, interfaces
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import DomainControl, XlTimeouts
 from checkpointd.hypervisor.xen.toolstack import monitor

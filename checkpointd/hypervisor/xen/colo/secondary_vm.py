@@ -29,10 +29,10 @@ from checkpointd.hypervisor.base import DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
 from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
-from checkpointd.hypervisor.xen.core.devices import devices_of
 from checkpointd.hypervisor.xen.core.lib import Xenstore
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
-from checkpointd.hypervisor.xen.core.vifs import LinkEvents, is_connected
+from checkpointd.hypervisor.xen.devices.attached import devices_of
+from checkpointd.hypervisor.xen.devices.vifs import LinkEvents, is_connected
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
 from checkpointd.hypervisor.xen.toolstack.lifecycle import TOOLSTACK_TIMEOUT

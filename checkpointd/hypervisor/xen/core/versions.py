@@ -1,7 +1,7 @@
 """Detects dom0 and the running Xen release, and lists the releases that are supported.
 
 libxenctrl and libxenguest have no stable ABI. So a release that the lab tests do not run on must pass a self-test on
-the host (scratch/tested_releases.py).
+the host (tested_releases.py).
 """
 
 from __future__ import annotations

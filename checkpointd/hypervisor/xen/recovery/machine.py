@@ -17,7 +17,7 @@ Output that the engine has buffered stays blocked (invariant 1), except in two s
 - UNPLUGGING: the secondary has answered the engine's INVALIDATE or END, so it has invalidated its replica. A guest can
   continue to run even after END, for example after `xl save -c`.
 
-The decisions about the guest's NBD server are in devices/block/nbd_machine.py.
+The decisions about the guest's NBD server are in devices/block/capture/nbd_machine.py.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@
     engine ──starts, restarts──► supervisor ──starts, restarts──► NBD server
 
 The main thread monitors the engine, as machine.py decides. With --disks, a second thread supervises the NBD server
-(devices/block/nbd_monitor.py). The process then stays after the engine has gone, until the next engine's supervisor
-takes over or the write log is removed. The NBD server keeps running when its supervisor exits or is killed.
+(devices/block/capture/nbd_monitor.py). The process then stays after the engine has gone, until the next engine's
+supervisor takes over or the write log is removed. The NBD server keeps running when its supervisor exits or is killed.
 
 The engine starts the supervisor before it touches the guest, and writes JSON lines to its standard input
 (supervisor_handle.py): "heartbeat"; "peer", the secondary to notify; and "exit" after a clean detach, with the final
@@ -34,9 +34,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from checkpointd.daemon import logs, paths
+from checkpointd.devices.block.capture.nbd_monitor import NbdMonitor
+from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.nbd_device import NbdDevices
-from checkpointd.devices.block.nbd_monitor import NbdMonitor
-from checkpointd.devices.block.nbd_server import NbdServer
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason

@@ -13,9 +13,9 @@ from typing import Any
 
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.core.devices import interfaces_of
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, ffi, lib
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
+from checkpointd.hypervisor.xen.devices.attached import interfaces_of
 from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 from checkpointd.util.errors import HypervisorError

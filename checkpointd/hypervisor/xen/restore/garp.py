@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from checkpointd.devices.net import garp
-from checkpointd.hypervisor.xen.core.devices import EMULATED
+from checkpointd.hypervisor.xen.devices.attached import EMULATED
 from checkpointd.hypervisor.xen.restore.receiver import DomainControl
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem

@@ -18,7 +18,7 @@ import shlex
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
-from checkpointd.hypervisor.xen.disks.config import is_replicated
+from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
 from checkpointd.util.errors import HypervisorError
 
 _PLAIN: Final = r"[^/,\x00-\x1f]*"  # neither a path nor a list of QEMU options

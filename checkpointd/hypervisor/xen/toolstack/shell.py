@@ -10,7 +10,7 @@ import json
 import re
 from typing import Final
 
-from checkpointd.hypervisor.xen.disks.config import is_replicated
+from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
 from checkpointd.util.problem import Problem
 
 # These settings of b_info select what a domain boots. A boot loader would also read the guest's volume.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.disks.config import is_replicated
+from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
 from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
 

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.devices.block import dm, nbd_server
-from checkpointd.devices.block.mirror import POLL_INTERVAL, MirroredDisks
+from checkpointd.devices.block import dm
+from checkpointd.devices.block.capture import nbd_server
+from checkpointd.devices.block.capture.mirror import POLL_INTERVAL, MirroredDisks
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import DiskResync

@@ -12,15 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.devices.block import dm, resize
-from checkpointd.devices.block.mirror import MirroredDisks
+from checkpointd.devices.block import dm
+from checkpointd.devices.block.capture import resize
+from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.block.tracking import dm_era, era_map
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.devices.block.volume import loop_of
-from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import until

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.devices.block import dm
-from checkpointd.devices.block.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
+from checkpointd.devices.block.capture.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
 from tests.support.processes import until, wait_stopped
 from tests.system.uml.inside.mirrored_guest import DEVICE, SIZE, Guest
 

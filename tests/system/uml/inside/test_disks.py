@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from checkpointd.devices.block import dm
-from checkpointd.devices.block import mirror as module
-from checkpointd.devices.block.mirror import POLL_INTERVAL, WRITE_LOG_DELETED
+from checkpointd.devices.block.capture import mirror as module
+from checkpointd.devices.block.capture.mirror import POLL_INTERVAL, WRITE_LOG_DELETED
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import until

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.devices.block import dm, dm_mirror_log
+from checkpointd.devices.block import dm
+from checkpointd.devices.block.capture import dm_mirror_log
 from checkpointd.native.write_log import REGION_BYTES
 from tests.support.processes import until
 

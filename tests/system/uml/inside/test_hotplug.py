@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.devices.block import dm
 from checkpointd.ha.store import DaemonLock
-from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.util.errors import VolumeError

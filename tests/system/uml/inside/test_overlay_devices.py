@@ -20,7 +20,7 @@ from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.util.errors import OwnershipError, VolumeError
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore

@@ -14,12 +14,11 @@ import pytest
 
 from checkpointd.cli.main import main
 from checkpointd.devices.block import dm, geometry, io_stall
-from checkpointd.devices.block.mirror import MirroredDisks
+from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.block.volume import loop_of
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import DaemonLock, OwnershipStore
-from checkpointd.hypervisor.xen.disks import config as disk_config
-from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.devices import disk_config, hotplug
 from checkpointd.native import DigestKey
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.secondary.disk import DirectFile

@@ -12,7 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from checkpointd.devices.block.out_of_sync import OutOfSync
+from checkpointd.devices.block.capture.out_of_sync import OutOfSync
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLogOverflowError

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from checkpointd.daemon.config import SecondaryOptions
-from checkpointd.devices.block.nbd_server import RING_BYTES
+from checkpointd.devices.block.capture.nbd_server import RING_BYTES
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.ownership import Lineage, VolumeContent, VolumeRecord
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, HostIdentity
 from checkpointd.hypervisor.capacity import Capacity, mapping_limit
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.xen.core.devices import Device
+from checkpointd.hypervisor.xen.devices.attached import Device
 from checkpointd.hypervisor.xen.restore import feed
 from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo
 from checkpointd.primary.preflight.client import clock_ahead
@@ -597,9 +597,9 @@ def test_reply_reports_memory_and_disk_space(tmp_path: Path) -> None:
     assert (reply.replica_storage, reply.receive_buffer, reply.disk_free) == ("memory", 7 << 20, 0)
     assert reply.memory_free == reply.guest_memory_free > 0
     assert not reply.starts_at_boot  # /etc/xen does not apply to embedded guests
-    disk = reply_of(tmp_path, replica_storage="disk", replica_dir=tmp_path)
+    disk = reply_of(tmp_path, replica_dir=tmp_path)
     assert disk.disk_free > 0
-    assert reply_of(tmp_path, replica_storage="disk", replica_dir=tmp_path / "missing").disk_free == 0
+    assert reply_of(tmp_path, replica_dir=tmp_path / "missing").disk_free == 0
 
 
 def test_reply_reports_unusable_volumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from checkpointd.devices.block.nbd_machine import (
+from checkpointd.devices.block.capture.nbd_machine import (
     DETACH_DELAY,
     RESTART_INTERVAL,
     STOPPED_TIMEOUT,

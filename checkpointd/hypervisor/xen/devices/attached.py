@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
-from checkpointd.hypervisor.xen.disks.config import SCRIPT, is_replicated
+from checkpointd.hypervisor.xen.devices.disk_config import SCRIPT, is_replicated
 from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem
 

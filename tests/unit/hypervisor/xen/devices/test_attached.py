@@ -7,7 +7,7 @@ import re
 import pytest
 
 from checkpointd.hypervisor.base import UnsafeOptions
-from checkpointd.hypervisor.xen.core.devices import (
+from checkpointd.hypervisor.xen.devices.attached import (
     Device,
     check_devices,
     device_changes,

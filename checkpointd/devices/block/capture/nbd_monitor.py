@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from checkpointd.devices.block.nbd_machine import NbdAction, NbdMachine, NbdObservation
-from checkpointd.devices.block.nbd_server import NbdServer
+from checkpointd.devices.block.capture.nbd_machine import NbdAction, NbdMachine, NbdObservation
+from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError
 

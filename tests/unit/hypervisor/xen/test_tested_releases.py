@@ -7,10 +7,9 @@ from pathlib import Path
 import pytest
 
 from checkpointd.hypervisor.base import UnsafeOptions
-from checkpointd.hypervisor.xen import hypervisor, self_test
+from checkpointd.hypervisor.xen import hypervisor, self_test, tested_releases
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.versions import XenVersion
-from checkpointd.hypervisor.xen.scratch import tested_releases
 from checkpointd.hypervisor.xen.toolstack import requirements
 from checkpointd.util.errors import HypervisorError
 

@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from checkpointd.devices.block.out_of_sync import PARTIAL_MAX, OutOfSync, RegionRange
+from checkpointd.devices.block.capture.out_of_sync import PARTIAL_MAX, OutOfSync, RegionRange
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.receive.disk_records import resync_fault

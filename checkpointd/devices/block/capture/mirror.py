@@ -19,12 +19,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from checkpointd.devices.block import dm, dm_mirror_log
+from checkpointd.devices.block import dm
+from checkpointd.devices.block.capture import dm_mirror_log
+from checkpointd.devices.block.capture.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
+from checkpointd.devices.block.capture.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
 from checkpointd.devices.block.dm import Device
 from checkpointd.devices.block.io_stall import DeviceProgress, Stall
-from checkpointd.devices.block.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
 from checkpointd.devices.block.nbd_device import MARGIN
-from checkpointd.devices.block.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.native.write_log import REGION_BYTES, WriteLog

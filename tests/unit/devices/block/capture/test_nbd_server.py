@@ -17,9 +17,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.devices.block import mirror, nbd_server
+from checkpointd.devices.block.capture import mirror, nbd_server
+from checkpointd.devices.block.capture.nbd_server import (
+    RING_BYTES,
+    NbdServer,
+    WriteLogClient,
+    detach_unserved,
+    fork_server,
+)
 from checkpointd.devices.block.nbd_device import MARGIN
-from checkpointd.devices.block.nbd_server import RING_BYTES, NbdServer, WriteLogClient, detach_unserved, fork_server
 from checkpointd.native.library import lib
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.util import codec

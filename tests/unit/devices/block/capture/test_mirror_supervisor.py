@@ -9,8 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.devices.block import dm, mirror
-from checkpointd.devices.block.mirror import MirroredDisks
+from checkpointd.devices.block import dm
+from checkpointd.devices.block.capture import mirror
+from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.wake import Wake

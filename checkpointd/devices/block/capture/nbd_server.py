@@ -38,9 +38,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block import dm
-from checkpointd.devices.block.mirror_machine import HEALTHY
+from checkpointd.devices.block.capture.mirror_machine import HEALTHY
+from checkpointd.devices.block.capture.nbd_machine import ServerState
 from checkpointd.devices.block.nbd_device import MARGIN, TIMEOUT, KernelNbd, NbdDevices
-from checkpointd.devices.block.nbd_machine import ServerState
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 from checkpointd.util import codec, proc

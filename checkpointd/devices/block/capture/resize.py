@@ -46,7 +46,7 @@ def grow(run_dir: Path, uuid: str) -> dict[str, DiskSize]:
     """
     smaller = {disk: size for disk, size in sizes(uuid).items() if size.disk < size.volume}
     for disk, size in smaller.items():
-        from checkpointd.devices.block.nbd_server import (
+        from checkpointd.devices.block.capture.nbd_server import (
             NbdServer,  # imported late: it loads compiled code, and xl may wait
         )
 

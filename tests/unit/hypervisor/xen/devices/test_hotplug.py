@@ -15,14 +15,14 @@ from typing import IO
 import pytest
 
 from checkpointd.devices.block import dm, open_volume, volume
+from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, journal_of
-from checkpointd.devices.block.nbd_server import NbdServer
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.volume import identity, user_of
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import DaemonLock, OwnershipStore
-from checkpointd.hypervisor.xen.disks import hotplug
+from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script as program

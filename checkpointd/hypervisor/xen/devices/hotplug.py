@@ -17,7 +17,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from checkpointd.devices.block import dm, geometry, open_volume, resize
+from checkpointd.devices.block import dm, geometry, open_volume
+from checkpointd.devices.block.capture import resize
 from checkpointd.devices.block.journal_superblock import journal_of, read_superblock
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.tracking.change_log import ChangeLog
@@ -177,7 +178,7 @@ def _remove_unused_server(uuid: str, state_dir: Path, run_dir: Path) -> None:
     """Remove a guest's NBD server and write log if neither an engine nor a mirror uses them. The supervisor then exits.
     An engine leaves them without a mirror if it stops before its first session, or after the mirror was detached.
     """
-    from checkpointd.devices.block.nbd_server import NbdServer  # imported late: it loads compiled code
+    from checkpointd.devices.block.capture.nbd_server import NbdServer  # imported late: it loads compiled code
 
     server = NbdServer(run_dir, uuid)
     if server.configured and not has_primary(state_dir, uuid) and not server.mirrors():
@@ -210,7 +211,7 @@ def _is_protected(device: str, state_dir: Path, run_dir: Path) -> bool:
     uuid = dm.guest_of(device)
     if has_primary(state_dir, uuid):
         return True
-    from checkpointd.devices.block.nbd_server import NbdServer  # imported late: it loads compiled code
+    from checkpointd.devices.block.capture.nbd_server import NbdServer  # imported late: it loads compiled code
 
     NbdServer(run_dir, uuid).remove()
     return False

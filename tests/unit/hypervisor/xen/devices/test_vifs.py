@@ -16,8 +16,8 @@ import pytest
 from checkpointd.devices.net import state, tc
 from checkpointd.devices.net.packet_mirror import MAX_RECORD, RecordKind, decode_records
 from checkpointd.hypervisor.base import EndReason, UnsafeOptions
-from checkpointd.hypervisor.xen.core.devices import Device
-from checkpointd.hypervisor.xen.core.vifs import vifs_among
+from checkpointd.hypervisor.xen.devices.attached import Device
+from checkpointd.hypervisor.xen.devices.vifs import vifs_among
 from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.fakes.dom0 import UUID, Attached, Dom0
 from tests.support.fakes.libxen import DOMID

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.devices.net import state
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.devices.net.checks import InterfaceProblems, check_interfaces, policer_bursts
-from checkpointd.hypervisor.xen.core.devices import EMULATED, NETWORK, Device, interfaces
+from checkpointd.hypervisor.xen.devices.attached import EMULATED, NETWORK, Device, interfaces
 from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:

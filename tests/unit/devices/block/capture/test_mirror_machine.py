@@ -11,8 +11,8 @@ from random import Random
 
 import pytest
 
+from checkpointd.devices.block.capture.mirror_machine import MirrorMachine, MirrorState, MirrorStep
 from checkpointd.devices.block.dm import MirrorStatus
-from checkpointd.devices.block.mirror_machine import MirrorMachine, MirrorState, MirrorStep
 
 REGIONS = 3
 FIRST = 2  # the write log's first epoch; all regions start as written in the one before

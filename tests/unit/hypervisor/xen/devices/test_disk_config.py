@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from checkpointd.devices.block import kernel_modules, shared_storage
-from checkpointd.hypervisor.xen.disks import config as disk_config
+from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.util.errors import HypervisorError
 
 MIB = 1 << 20

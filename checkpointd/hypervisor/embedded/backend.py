@@ -1,0 +1,36 @@
+"""Implements the Backend of hypervisor/base.py for embedded guests. Late imports let commands start quickly."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from checkpointd.hypervisor.base import BlockedOutput, Hypervisor, UnsafeOptions
+from checkpointd.util.errors import CheckpointdError
+
+
+def is_available() -> bool:
+    return True
+
+
+def connect(run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:
+    from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+
+    return EmbeddedHypervisor(namespace, run_dir)
+
+
+def blocked_outputs(run_dir: Path, served: Container[str]) -> Iterator[BlockedOutput]:
+    from checkpointd.hypervisor.embedded import domain_dir, toolstack
+
+    for namespace, info in domain_dir.read_all(run_dir):
+        if info.uuid in served:
+            continue
+        with suppress(CheckpointdError):  # the guest has just stopped, or it hangs
+            view = toolstack.query(info)
+            if view.buffering and not (view.engine or view.paused):
+                yield BlockedOutput(info.uuid, info.name, info.domid, domain_dir.options_for(namespace, info))
+
+
+def recover(run_dir: Path, guest: str, *, force: bool) -> Iterator[str]:
+    yield "Nothing to recover: the host process of an embedded guest resumes it automatically."

@@ -1,0 +1,51 @@
+"""Implements the Backend of hypervisor/base.py for Xen. Late imports let commands start quickly."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from pathlib import Path
+
+from checkpointd.hypervisor.base import BlockedOutput, Hypervisor, UnsafeOptions
+from checkpointd.hypervisor.lookup import locate
+from checkpointd.hypervisor.xen.core import versions
+from checkpointd.util.errors import UsageError
+
+
+def is_available() -> bool:
+    return versions.is_dom0()
+
+
+def connect(run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:
+    from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
+
+    return XenHypervisor(run_dir, allow)
+
+
+def blocked_outputs(run_dir: Path, served: Container[str]) -> Iterator[BlockedOutput]:
+    from checkpointd.hypervisor.xen.recovery import unplug
+
+    for state in unplug.blocked_outputs(run_dir):
+        if state.uuid not in served:
+            yield BlockedOutput(state.uuid, state.name, state.domid, f"--uuid {state.uuid}")
+
+
+def recover(run_dir: Path, guest: str, *, force: bool) -> Iterator[str]:
+    from checkpointd.devices.block.capture.nbd_server import detach_unserved
+    from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
+
+    yield from detach_unserved(run_dir)
+    key = locate(guest, lambda: connect(run_dir, "", UnsafeOptions(disk=False, output=False, untested=False)).domains())
+    which = key._asdict()
+    domids = sorted({*engine_state.find(run_dir, **which), *unplug.find(run_dir, **which)})
+    if force and not domids:
+        if key.domid is None:
+            raise UsageError("No engine state names this guest, so --force needs --domid. Find it with `xl list`.")
+        domids = [key.domid]
+    if not domids:
+        yield "Nothing to recover: no engine has left any state for this guest."
+    for domid in domids:
+        ops = cleanup.XenDomainOps()
+        done = cleanup.recover(run_dir, domid, ops, force=force)
+        with engine_state.DomainLock(run_dir, domid):
+            output = unplug.describe(unplug.unplug_if_allowed(run_dir, domid, ops), guest)
+        yield f"Domain {domid}: {', '.join(done) or 'nothing to recover'}. {output or ''}".rstrip()
