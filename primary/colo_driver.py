@@ -88,7 +88,7 @@ class ColoDriver:
 
     @property
     def has_left(self) -> bool:
-        """See ColoPolicy.has_left."""
+        """Whether COLO has ended on both hosts, as a switchover requires."""
         return self._policy.has_left
 
     # ------------------------------------------------------------ results of the engine's instructions

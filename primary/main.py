@@ -63,7 +63,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         # Once per process, not per engine: systemd kills the process soon after this message.
         stack.callback(systemd.notify, systemd.STOPPING)
         stack.callback(wake_agent, options.run_dir)  # once the guest's lock is released
-        writer = stack.enter_context(logs.started(options.log_level, options.log_format))
+        writer = stack.enter_context(logs.started(options.log_level))
         native.self_test()
         malloc.retain_freed_memory()
         allow = UnsafeOptions(

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.agent_wake import wake_agent
-from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.config import CHECKPOINT_BUFFERS, PrimaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
@@ -141,7 +141,7 @@ class PrimaryService:
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, lambda request: self._control.send(request), thread, clock)
             disk_capture = DiskCapture(
-                disks, options.checkpoint_buffers, self._comparer, thread.submit, options.resync_rate, clock
+                disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, options.resync_rate, clock
             )
             content = ContentResponder(
                 read_content, disk_capture.narrow_change_logs, thread.submit, lambda reply: self._control.send(reply)
@@ -180,7 +180,7 @@ class PrimaryService:
             domain.table,
             info.nr_pfns,
             self._peer.session.key,
-            arenas=options.checkpoint_buffers,
+            arenas=CHECKPOINT_BUFFERS,
             arena_pages=arena_pages,
             mapping_budget=mapping_limit(info.hypervisor, info.nr_pfns * PAGE_SIZE, options.mapping_budget),
             audit_pages=options.audit_pages,

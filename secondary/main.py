@@ -29,7 +29,7 @@ def run_secondary(options: SecondaryOptions) -> int:
     from checkpointd.secondary.service import SecondaryService
 
     with ExitStack() as stack:
-        writer = stack.enter_context(logs.started(options.log_level, options.log_format))
+        writer = stack.enter_context(logs.started(options.log_level))
         native.self_test()
         malloc.retain_freed_memory()
         raise_file_limit()

@@ -23,7 +23,7 @@ Dashboards and alert rules are in deploy/grafana and deploy/prometheus of the so
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--metrics HOST:PORT] [option ...]"
-    options.add_arguments(parser, AgentOptions)
+    options.add_arguments(parser, AgentOptions, ("metrics",))
 
 
 def run(args: argparse.Namespace) -> int:

@@ -17,6 +17,13 @@ from checkpointd.util.errors import UsageError
 _TOLERANT = ("status", "history", "diagnose", "recover")
 
 
+def other_options(parser: argparse.ArgumentParser) -> argparse._ArgumentGroup:
+    """Return the group for rarely needed options, which --help shows after the everyday ones."""
+    title = "other options"
+    existing = (group for group in parser._action_groups if group.title == title)  # noqa: SLF001 (no public API)
+    return next(existing, None) or parser.add_argument_group(title)
+
+
 def add_guest(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that select a running guest. guest_of() returns the selection."""
     which = parser.add_mutually_exclusive_group(required=True)
@@ -31,7 +38,7 @@ def guest_of(args: argparse.Namespace) -> str:
 
 
 def add_run_dir(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
+    other_options(parser).add_argument(
         "--run-dir",
         type=Path,
         metavar="DIR",
@@ -40,7 +47,7 @@ def add_run_dir(parser: argparse.ArgumentParser) -> None:
 
 
 def add_state_dir(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
+    other_options(parser).add_argument(
         "--state-dir",
         type=Path,
         metavar="DIR",
@@ -54,7 +61,7 @@ def add_override(parser: argparse.ArgumentParser, force: str = "") -> None:
     parser.add_argument("guest", help="the guest's name or UUID")
     if force:
         parser.add_argument("--force", action="store_true", help=f"{force} (required)")
-    parser.add_argument(
+    other_options(parser).add_argument(
         "--namespace", metavar="NAME", help="namespace of an embedded guest that has records in several"
     )
     add_run_dir(parser)
@@ -85,7 +92,7 @@ def require_force(args: argparse.Namespace) -> None:
 
 
 def add_untested_xen(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
+    other_options(parser).add_argument(
         "--unsafe-untested-xen", action="store_true", help="skip the self-test of a Xen release not tested in the lab"
     )
 

@@ -18,9 +18,18 @@ if TYPE_CHECKING:
 
 SCHEMA = 2  # of --json; increases when a field is removed or changes its meaning
 
+# The options of the primary that can change the result.
+EVERYDAY_OPTIONS = ("guest", "secondary", "mode")
+OTHER_OPTIONS = (
+    *("domid", "uuid", "namespace", "hypervisor", "config", "run_dir", "state_dir"),
+    *("interval", "max_interval", "max_overhead", "added_latency"),
+    *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
+    *("on_peer_loss", "fence_command", "fence_check", "unsafe_disk", "unsafe_output", "unsafe_untested_xen"),
+)
+
 DESCRIPTION = """\
 Check whether a guest can be protected, and whether a failover would work. The command inspects this host and the
-guest, and queries the secondary. It does not change the guest. It takes the same options, file and environment as
+guest, and queries the secondary. It does not change the guest. It reads the same file and environment as
 `checkpointd primary`. On a Xen release that was not tested in the lab, it runs a self-test on a scratch domain.
 
   checkpointd check web --secondary beta.lan
@@ -35,8 +44,8 @@ this host were lost. Otherwise it is the exit code of the first refusal."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s GUEST [--secondary HOST] [--json] [option ...]"
+    options.add_arguments(parser, PrimaryOptions, EVERYDAY_OPTIONS, OTHER_OPTIONS)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    options.add_arguments(parser, PrimaryOptions)
 
 
 def run(args: argparse.Namespace) -> int:

@@ -25,9 +25,12 @@ from checkpointd.util.errors import DaemonError
 DESCRIPTION = """\
 Manage the hosts of a cluster, and its etcd. A new cluster takes three steps:
 
-  on one host        checkpointd cluster certificates alpha=192.0.2.1 beta=192.0.2.2 gamma=192.0.2.3 --out bundles
-  on each member     sh BUNDLE/setup-etcd
-  on each Xen host   checkpointd cluster join --etcd URLS --certificates BUNDLE
+  On one host:
+    checkpointd cluster certificates NAME=ADDRESS... --out DIR
+  On each member of etcd:
+    sh BUNDLE/setup-etcd
+  On each Xen host:
+    checkpointd cluster join --etcd URLS --certificates BUNDLE
 
 docs/guide/etcd.md covers the setup, backups and recovery."""
 
@@ -83,10 +86,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     join.add_argument(
         "--address", help="the address for replication and for other agents (default: the one that reaches etcd)"
     )
+    others = arguments.other_options(join)
     for name, default in (("agent", AGENT_PORT), ("control", CONTROL_PORT), ("bulk", BULK_PORT)):
         text = "TCP port of the agent" if name == "agent" else f"{name} port of the secondary"
-        join.add_argument(f"--{name}-port", type=_port, metavar="PORT", help=f"{text} (default: {default})")
-    join.add_argument("--no-start", action="store_true", help=f"do not enable or start {AGENT_UNIT}")
+        others.add_argument(f"--{name}-port", type=_port, metavar="PORT", help=f"{text} (default: {default})")
+    others.add_argument("--no-start", action="store_true", help=f"do not enable or start {AGENT_UNIT}")
 
     leave = commands.add_parser("leave", help="take this host out of its cluster", description=_LEAVE)
     arguments.add_run_dir(leave)

@@ -110,7 +110,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--output", type=Path, metavar="FILE", help="archive to write (default: a new file in this directory)"
     )
-    parser.add_argument(
+    arguments.other_options(parser).add_argument(
         "--config", type=Path, metavar="FILE", help="the daemons' configuration file (default: /etc/checkpointd.toml)"
     )
     arguments.add_run_dir(parser)

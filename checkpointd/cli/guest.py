@@ -81,31 +81,23 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "with the same --uuid boots from it (default: no disk)",
     )
     parser.add_argument("--name", default="", help="name (default: guest-DOMID)")
-    parser.add_argument("--uuid", type=UUID, help="UUID (default: random)")
+    arguments.other_options(parser).add_argument("--uuid", type=UUID, help="UUID (default: random)")
     parser.add_argument(
         "--listen", default="", metavar="HOST:PORT", help="UDP address (default: 127.0.0.1, port 47000 + domid)"
     )
-    parser.add_argument(
+    arguments.other_options(parser).add_argument(
         "--namespace",
         type=NAMESPACE.parse,
         metavar="NAME",
         help="namespace: primary, or the --namespace of a secondary (default: primary)",
     )
-    parser.add_argument(
+    arguments.other_options(parser).add_argument(
         "--run-dir",
         type=Path,
         metavar="DIR",
         help="directory for its socket and input log (default: the daemons' run directory)",
     )
     arguments.add_state_dir(parser)
-    parser.add_argument(
-        "--output-limit",
-        type=units.parse_size,
-        default=16 << 20,
-        metavar="SIZE",
-        help="size of the output buffer; excess packets are dropped (default: 16MiB)",
-    )
-    parser.add_argument("--paused", action="store_true", help="start the guest paused")
 
     replay = parser.add_argument_group("replay")
     replay.add_argument("--replay", type=Path, nargs="+", metavar="LOG", help="replay these input logs")
@@ -218,8 +210,6 @@ def _run(args: argparse.Namespace) -> int:
             uuid=str(args.uuid) if args.uuid else "",
             name=args.name,
             address=args.listen,
-            output_limit=args.output_limit,
-            paused=args.paused,
             state_dir=str(args.state_dir.absolute()),
         )
     )

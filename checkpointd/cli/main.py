@@ -6,47 +6,57 @@ int``. Only the module named on the command line is imported.
 
 from __future__ import annotations
 
-import argparse
 import errno
 import importlib
 import inspect
 import signal
 import sys
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Container, Sequence
 
 from checkpointd import __version__
 from checkpointd.cli import stdio
 from checkpointd.cli.arguments import apply_configuration
+from checkpointd.cli.parser import Parser
 from checkpointd.util import errors
 
-COMMANDS = {
-    "protect": "protect a guest with the cluster, or change its options",
-    "unprotect": "take a guest out of the cluster",
-    "start": "boot a stopped guest of the cluster",
-    "drain": "move all guests and replicas off a host of the cluster",
-    "undrain": "let a drained host be a standby again",
-    "primary": "protect a guest: send its checkpoints to a secondary",
-    "secondary": "keep replicas of guests, and fail over when their host is lost",
-    "cluster": "add or remove hosts of a cluster, set up its etcd, or rebuild it",
-    "check": "check whether a guest can be protected and would fail over",
-    "status": "show the cluster, or the daemons and guests on this host",
-    "history": "show the state changes of the guests",
-    "runbook": "show what to do about a state, problem code, alert or exit code",
-    "switchover": "move a running guest to its standby host, with its disks and connections",
-    "failover": "start a guest from its replica on this host, without fencing",
-    "standalone": "let a guest continue or boot on this host without its peer",
-    "discard": "resolve a split brain: discard this host's copy of a guest",
-    "recover": "resume a guest that a crashed primary left suspended",
-    "disk": "list, assign and manage the volumes of guests",
-    "keys": "manage the keys with which hosts authenticate each other",
-    "agent": "run this host's part of the cluster, and serve the metrics of its daemons",
-    "diagnose": "collect the data for a bug report, with secrets redacted",
-    "save": "save a running guest to a file",
-    "stream": "show, verify and copy files in Xen's migration stream format",
-    "guest": "run an embedded guest, which does not need Xen",
-    "bench": "measure the overhead of protection",
+GROUPS = {
+    "guests": {
+        "status": "show the guests, their protection and their hosts",
+        "check": "check whether a guest can be protected and would fail over",
+        "protect": "protect a guest with the cluster, or change its options",
+        "unprotect": "take a guest out of the cluster",
+        "start": "boot a stopped guest of the cluster",
+        "switchover": "move a running guest to its standby host",
+        "disk": "list, assign and manage the volumes of guests",
+        "history": "show the state changes of the guests",
+    },
+    "hosts": {
+        "cluster": "add or remove hosts, and set up or rebuild the cluster's etcd",
+        "drain": "move all guests and replicas off a host of the cluster",
+        "undrain": "let a drained host be a standby again",
+        "keys": "manage the keys with which hosts authenticate each other",
+    },
+    "recovery": {
+        "runbook": "show what to do about a state, problem code, alert or exit code",
+        "failover": "start a guest from its replica on this host, without fencing",
+        "standalone": "let a guest continue or boot on this host without its peer",
+        "discard": "resolve a split brain: discard this host's copy of a guest",
+        "recover": "resume a guest that a crashed primary left suspended",
+    },
+    "daemons": {
+        "primary": "protect a guest: send its checkpoints to a secondary",
+        "secondary": "keep replicas of guests, and fail over when their host is lost",
+        "agent": "run this host's part of the cluster, and serve its metrics",
+    },
+    "tools": {
+        "diagnose": "collect the data for a bug report, with secrets redacted",
+        "bench": "measure the overhead of protection",
+        "save": "save a running guest to a file",
+        "stream": "show, verify and copy files in Xen's migration stream format",
+        "guest": "run an embedded guest, which does not need Xen",
+    },
 }
+COMMANDS = {name: text for group in GROUPS.values() for name, text in group.items()}
 
 INTERRUPTED = 128 + signal.SIGINT
 PIPE_CLOSED = 128 + signal.SIGPIPE
@@ -54,16 +64,6 @@ PIPE_CLOSED = 128 + signal.SIGPIPE
 # A failed write has no file name. These errors are clear without one. Any other OSError without a file name is a bug,
 # and is shown with its traceback.
 STORAGE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO)
-
-
-class Parser(argparse.ArgumentParser):
-    """An argument parser that keeps the line breaks of help texts, and rejects abbreviated options, which a new option
-    could make ambiguous.
-    """
-
-    def __init__(self, **options: Any) -> None:
-        options.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
-        super().__init__(**{**options, "allow_abbrev": False})
 
 
 def exit_codes() -> dict[int, str]:
@@ -76,27 +76,32 @@ def exit_codes() -> dict[int, str]:
     return dict(sorted(codes.items()))
 
 
-def build_parser(command: str | None) -> Parser:
-    """Build the parser with only `command` and its options; or, if `command` is unknown, with all command names."""
-    parser = Parser(
-        prog="checkpointd", description="Continuous checkpointing (Remus): a guest survives the loss of its host."
+def build_parser(loaded: Container[str | None]) -> Parser:
+    """Build the parser with the names of all commands. Imports those in `loaded`, and adds their arguments."""
+    groups = (
+        "\n".join([f"{title}:", *(f"  {name:10}  {text}" for name, text in group.items())])
+        for title, group in GROUPS.items()
     )
-    if command is None:
-        table = "\n".join(f"  {code:3}  {text}" for code, text in exit_codes().items())
-        parser.epilog = f"See `checkpointd COMMAND --help`.\n\nexit codes:\n{table}\n  128+n  Terminated by signal n."
+    parser = Parser(
+        prog="checkpointd",
+        description="Continuous checkpointing (Remus): a guest survives the loss of its host.",
+        epilog="\n\n".join([*groups, "The exit codes are in checkpointd(8) and in docs/reference/commands.md."]),
+    )
     parser.add_argument("--version", action="version", version=f"checkpointd {__version__}")
-    subparsers = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    if command in COMMANDS:
-        module = importlib.import_module(f"checkpointd.cli.{command}")
-        module.add_arguments(subparsers.add_parser(command, help=COMMANDS[command], description=module.DESCRIPTION))
-    else:
-        for name, text in COMMANDS.items():
-            subparsers.add_parser(name, help=text)
+    subparsers = parser.add_subparsers(
+        dest="command", metavar="COMMAND", required=True, help="see below, and `checkpointd COMMAND --help`"
+    )
+    for name, text in COMMANDS.items():
+        if name in loaded:
+            module = importlib.import_module(f"checkpointd.cli.{name}")
+            module.add_arguments(subparsers.add_parser(name, help=text, description=module.DESCRIPTION))
+        else:
+            subparsers.add_parser(name)
     return parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command, and return its exit code (`checkpointd --help` lists them)."""
+    """Run one command, and return its exit code."""
     return exit_code_of(lambda: _run(list(sys.argv[1:] if argv is None else argv)))
 
 
@@ -128,11 +133,8 @@ def exit_code_of(command: Callable[[], int]) -> int:
 
 def _run(arguments: list[str]) -> int:
     command = next((text for text in arguments if not text.startswith("-")), None)
-    parser = build_parser(command)
-    args, unknown = parser.parse_known_args(arguments)
+    args, unknown = build_parser([command]).parse_known_args(arguments)
     if not hasattr(args, "reports_unknown"):  # otherwise the command parses all its options with options.load()
-        if unknown:
-            parser.error(f"unknown arguments: {' '.join(unknown)}")
         apply_configuration(args)
     args.unknown = unknown
     code: int = importlib.import_module(f"checkpointd.cli.{command}").run(args)

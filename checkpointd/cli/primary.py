@@ -15,23 +15,23 @@ last checkpoint (an epoch), resumes it, and sends the epoch to the secondary. Th
 until the secondary acknowledges the epoch that produced it. With --mode colo the secondary also runs the guest, and
 output leaves as soon as both have produced it.
 
-  checkpointd primary web --secondary beta.lan     exchange keys first: checkpointd keys --help
-  checkpointd primary --domid 4 --interval 100ms   with a secondary on this host
+  checkpointd primary web --secondary beta.lan     after `keys trust`
+  checkpointd primary --domid 4 --interval 100ms   with a local secondary
 
 SIGTERM or Ctrl-C stops protection cleanly, and the guest continues unprotected. SIGHUP is ignored. Restart the primary
 to apply changed options."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--secondary HOST] [--interval TIME] [option ...]"
-    options.add_arguments(parser, PrimaryOptions)
+    parser.usage = "%(prog)s GUEST [--secondary HOST] [option ...]"
+    options.add_arguments(parser, PrimaryOptions, ("guest", "domid", "secondary", "interval", "mode", "on_peer_loss"))
 
 
 def run(args: argparse.Namespace) -> int:
     parsed = options.load(PrimaryOptions, args)
     from checkpointd.primary import main  # imported late, so that invalid options are reported quickly
 
-    if not sys.stderr.isatty() or parsed.log_format != "text":
+    if not sys.stderr.isatty():
         return main.run_primary(parsed)
     with Progress("initial sync") as progress:
         return main.run_primary(parsed, progress.update)

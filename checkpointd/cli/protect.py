@@ -7,16 +7,18 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from checkpointd.cli import cluster_commands
+from checkpointd.cli import arguments, cluster_commands
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.util.errors import UsageError
 
+EVERYDAY_OPTIONS: Final = ("mode", "interval")
 # The options of the primary that can differ between the guests of a cluster. The agent sets or forbids the others.
 PER_GUEST: Final = (
-    *("mode", "interval", "on_demand", "max_interval", "max_overhead", "added_latency", "max_output_delay"),
+    *EVERYDAY_OPTIONS,
+    *("on_demand", "max_interval", "max_overhead", "added_latency", "max_output_delay"),
     *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
-    *("checkpoint_buffer", "checkpoint_buffers", "output_buffer", "mapping_budget", "compression", "delta_cache"),
+    *("checkpoint_buffer", "output_buffer", "mapping_budget", "compression", "delta_cache"),
     *("audit_pages", "max_precopy_iterations", "resync_rate"),
 )
 
@@ -29,27 +31,25 @@ Run this on any host. Interrupting the command does not stop the copy.
   checkpointd protect db --standby gamma --interval 25ms
   checkpointd protect cache --mode colo
 
-The options stay with the guest after a failover or a switchover. Repeat the command to change them. The guest is then
-unprotected until it has been resynced."""
+--mode, --interval and the tuning options override [primary] in /etc/checkpointd.toml, and stay with the guest after a
+failover or a switchover. Repeat the command to change them; an empty value, such as --interval=, removes the override.
+The guest is then unprotected until it has been resynced."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--standby HOST] [--mode MODE] [--interval TIME] [option ...]"
+    parser.usage = "%(prog)s GUEST [--standby HOST] [--mode MODE] [option ...]"
     parser.add_argument("guest", help="the guest's name or UUID, or its domain ID on this host")
     parser.add_argument(
         "--standby", metavar="HOST", help="the preferred standby (default: the host with the most free memory)"
     )
-    parser.add_argument(
+    tuning = parser.add_argument_group("tuning")
+    for name in PER_GUEST:
+        options.add_argument(parser if name in EVERYDAY_OPTIONS else tuning, name, options.rows(PrimaryOptions)[name])
+    parser.add_argument("--no-wait", action="store_true", help="do not wait until the guest is protected")
+    arguments.other_options(parser).add_argument(
         "--overwrite", action="store_true", help="with --standby: DESTROY the data in existing volumes on that host"
     )
-    parser.add_argument("--no-wait", action="store_true", help="do not wait until the guest is protected")
     cluster_commands.add_arguments(parser)
-    group = parser.add_argument_group(
-        "options of the guest's primary",
-        "They override [primary] in /etc/checkpointd.toml. An empty value, such as --interval=, removes the override.",
-    )
-    for name in PER_GUEST:
-        options.add_argument(group, name, options.rows(PrimaryOptions)[name])
 
 
 def run(args: argparse.Namespace) -> int:

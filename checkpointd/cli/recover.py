@@ -29,13 +29,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="kill a running engine first, and resume the guest even without evidence that an engine suspended it",
     )
-    parser.add_argument(
-        "--hypervisor", choices=("auto", "embedded", "xen"), default="auto", help="the engine's hypervisor"
-    )
     arguments.add_run_dir(parser)
 
 
 def run(args: argparse.Namespace) -> int:
-    for message in choose_backend(args.hypervisor).recover(args.run_dir, arguments.guest_of(args), force=args.force):
+    for message in choose_backend("auto").recover(args.run_dir, arguments.guest_of(args), force=args.force):
         print(message)
     return 0

@@ -30,27 +30,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     after.add_argument("--pause", action="store_true", help="leave the guest paused, in the state saved in FILE")
     after.add_argument("--destroy", action="store_true", help="destroy the guest after saving, as `xl save` does")
     parser.add_argument("--force", action="store_true", help="replace FILE if it exists")
-    parser.add_argument(
+    arguments.other_options(parser).add_argument(
         "--checkpoint-buffer",
         type=units.parse_size,
         default=64 << 20,
         metavar="SIZE",
         help="maximum memory copied in the pause; increase it for write-heavy guests (default: 64MiB)",
     )
-    parser.add_argument(
+    arguments.other_options(parser).add_argument(
         "--unsafe-disk",
         action="store_true",
         help="allow a guest that continues to write to a disk. Restoring FILE MAY DESTROY ITS FILE SYSTEMS, unless the "
         "disk is restored to the same moment",
     )
     arguments.add_untested_xen(parser)
-    parser.add_argument(
-        "--hypervisor",
-        choices=("auto", "xen", "embedded"),
-        default="auto",
-        help="hypervisor backend; auto: xen on a Xen host, otherwise embedded",
-    )
-    parser.add_argument(
+    arguments.other_options(parser).add_argument(
         "--namespace",
         type=NAMESPACE.parse,
         default="primary",
@@ -75,7 +69,6 @@ def run(args: argparse.Namespace) -> int:
         after=after,
         force=args.force,
         arena=args.checkpoint_buffer,
-        hypervisor=args.hypervisor,
         namespace=args.namespace,
         run_dir=args.run_dir,
         unsafe_disk=args.unsafe_disk,

@@ -21,7 +21,7 @@ ignored. Restart the secondary to apply changed options."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--listen ADDRESS] [option ...]"
-    options.add_arguments(parser, SecondaryOptions)
+    options.add_arguments(parser, SecondaryOptions, ("listen", "peer_timeout", "fence_command", "receive_buffer"))
 
 
 def run(args: argparse.Namespace) -> int:

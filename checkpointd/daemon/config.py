@@ -51,6 +51,7 @@ LAST_DOMID = 0x7FEF  # DOMID_FIRST_RESERVED - 1 (xen/include/public/xen.h)
 HEARTBEATS_MISSED = 3
 # The peer timeout is at least this many round trips: one to retransmit a lost packet, two more if it is lost again.
 ROUND_TRIPS_LOST = 3
+CHECKPOINT_BUFFERS = 2  # each of --checkpoint-buffer: one is filled while the other is sent
 # ns, by --mode. A Remus failover loses up to this much of the guest's work. A secondary VM repeats that work.
 DEFAULT_MAX_INTERVAL = {"remus": 1_000_000_000, "colo": 10_000_000_000}
 
@@ -70,7 +71,6 @@ class DaemonOptions:
         directory(), paths.default_state_dir, "directory for keys and ownership records; must survive a reboot"
     )
     log_level: str = setting(choice("debug", "info", "warning", "error"), "info", "minimum level logged to stderr")
-    log_format: str = setting(choice("text", "json"), "text", "format of log lines")
     config: Path | None = setting(
         directory(),
         "",
@@ -88,7 +88,6 @@ class AgentOptions(DaemonOptions):
     """Options of the agent. It starts the daemons with the options in [primary] and [secondary]."""
 
     role: ClassVar[str] = "agent"
-    first: ClassVar[tuple[str, ...]] = ("metrics", "config")
 
     metrics: ListenAddress = setting(
         address(auto=False), f"127.0.0.1:{AGENT_METRICS_PORT}", "address and port of /metrics"
@@ -152,20 +151,6 @@ class PrimaryOptions(CommonOptions):
     """Options of the primary. One process protects one guest."""
 
     role: ClassVar[str] = "primary"
-    first: ClassVar[tuple[str, ...]] = (
-        "guest",
-        "domid",
-        "uuid",
-        "secondary",
-        "mode",
-        "interval",
-        "on_peer_loss",
-        "max_output_delay",
-        "unsafe_disk",
-        "unsafe_output",
-        "metrics",
-        "config",
-    )
 
     guest: str | None = setting(GUEST, "", "the guest to protect: its name, domain ID or UUID")
     domid: int | None = setting(integer(0, LAST_DOMID, "DOMID"), "", "select the guest by domain ID")
@@ -243,9 +228,6 @@ class PrimaryOptions(CommonOptions):
     )
     checkpoint_buffer: int = setting(
         size("1MiB", "64GiB"), "32MiB", "buffer for the dirty pages of one epoch; increase it for write-heavy guests"
-    )
-    checkpoint_buffers: int = setting(
-        integer(2, 16), "2", "number of checkpoint buffers; one is filled while the others are sent", advanced=True
     )
     mapping_budget: int | None = setting(
         size("2MiB", "1TiB"),
@@ -371,16 +353,6 @@ class SecondaryOptions(CommonOptions):
     """Options of the secondary. One process keeps the replicas of any number of guests."""
 
     role: ClassVar[str] = "secondary"
-    first: ClassVar[tuple[str, ...]] = (
-        "listen",
-        "fence_command",
-        "peer_timeout",
-        "replica_dir",
-        "receive_buffer",
-        "unsafe_no_fencing",
-        "metrics",
-        "config",
-    )
 
     listen: str = setting(host(), "127.0.0.1", "address on which to accept connections from primaries")
     control_port: int = setting(

@@ -6,7 +6,6 @@ logged once stderr accepts data again.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import queue
@@ -41,32 +40,16 @@ class TextFormatter(logging.Formatter):
         return line
 
 
-class JsonFormatter(logging.Formatter):
-    """Formats each record as a JSON object on one line: time, level, logger, thread, message, and exception if any."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        fields = {
-            "time": _utc(record),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "thread": record.threadName,
-            "message": record.getMessage(),
-        }
-        if record.exc_info:
-            fields["exception"] = self.formatException(record.exc_info)
-        return json.dumps(fields)
-
-
 class LogWriter(QueueHandler):
     """Queues log records, and writes them to `descriptor` from a dedicated thread.
 
     The thread uses os.write, which holds none of Python's locks: a process can exit while a write is stuck.
     """
 
-    def __init__(self, formatter: logging.Formatter, descriptor: int = 2, limit: int = QUEUE_LIMIT) -> None:
+    def __init__(self, descriptor: int = 2, limit: int = QUEUE_LIMIT) -> None:
         self._queue: queue.Queue[logging.LogRecord | None] = queue.Queue(limit)
         super().__init__(self._queue)
-        self._lines = formatter
+        self._lines = TextFormatter()
         self._descriptor = descriptor
         self._closing = threading.Event()
         self.lost = 0  # records, since the start
@@ -114,9 +97,9 @@ class LogWriter(QueueHandler):
 
 
 @contextmanager
-def started(level: str, style: str, descriptor: int = 2) -> Iterator[LogWriter]:
-    """Write all logs to `descriptor` for the duration of the context. `level`, `style`: --log-level, --log-format."""
-    writer = LogWriter(JsonFormatter() if style == "json" else TextFormatter(), descriptor)
+def started(level: str, descriptor: int = 2) -> Iterator[LogWriter]:
+    """Write all logs to `descriptor` for the duration of the context. `level`: --log-level."""
+    writer = LogWriter(descriptor)
     logger = logging.getLogger("checkpointd")
     before = logger.level, logger.propagate
     logger.addHandler(writer)

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import difflib
 import os
 import re
 import shlex
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv6Address
 from pathlib import Path
@@ -25,6 +24,7 @@ from checkpointd.daemon import fence_tables, paths
 from checkpointd.daemon.units import BadValueError, format_duration, format_size, parse_duration, parse_size
 from checkpointd.util.errors import UsageError
 from checkpointd.util.fence_device import FenceDevice
+from checkpointd.util.spelling import suggestion
 
 ENVIRONMENT_PREFIX = "CHECKPOINTD_"
 # Variables with that prefix that are not options: failpoints, invariants, the SIMD implementation, and the environment
@@ -32,6 +32,7 @@ ENVIRONMENT_PREFIX = "CHECKPOINTD_"
 NON_OPTIONS = ("FAULTS", "STRICT", "SIMD", "FENCE_UUID", "FENCE_NAME", "FENCE_DOMID", "FENCE_HOST", "FENCE_BOOT_ID")
 TEST_PREFIXES = ("LAB_", "CAMPAIGN_")
 TABLES = ("primary", "secondary", "agent")  # of the file; each role reads its own table
+POSITIONAL = "guest"  # the field that is given without a flag
 PORT_LIMIT = 65535
 # A paragraph in each daemon's --help.
 SOURCES = """\
@@ -93,7 +94,6 @@ class Options(Protocol):
 
     __dataclass_fields__: ClassVar[dict[str, Any]]
     role: ClassVar[str]  # name of its table in the file
-    first: ClassVar[tuple[str, ...]]  # the options that --help shows first, in this order
 
     @classmethod
     def names_of_all_roles(cls) -> set[str]:
@@ -303,33 +303,49 @@ def name_of(field_name: str) -> str:
     return field_name.replace("_", "-")
 
 
+def argument_of(field_name: str) -> str:
+    """Return a field as the command line has it: ``--ack-timeout``, or ``GUEST``."""
+    return field_name.upper() if field_name == POSITIONAL else f"--{name_of(field_name)}"
+
+
 def rows(cls: type[Options]) -> dict[str, Setting]:
     """Return the descriptions of a role's options, by field name."""
     fields = cls.__dataclass_fields__
     return {name: field.metadata["setting"] for name, field in fields.items() if field.metadata}
 
 
-def add_arguments(parser: argparse.ArgumentParser, cls: type[Options]) -> None:
-    """Add the flags of a role to `parser`. Values stay strings, so that load() can report all errors together."""
+def add_arguments(
+    parser: argparse.ArgumentParser,
+    cls: type[Options],
+    everyday: Sequence[str] = (),
+    others: Container[str] | None = None,
+) -> None:
+    """Add the flags of a role to `parser`. Values stay strings, so that load() can report all errors together.
+
+    `everyday`: the fields that --help shows first, in this order. `others`: the further ones with a flag; None: all.
+    """
     table = rows(cls)
-    first = parser.add_argument_group("main options")
-    others = parser.add_argument_group("other options", SOURCES.format(role=cls.role))
-    for name in (*cls.first, *(name for name in table if name not in cls.first)):
-        add_argument(first if name in cls.first else others, name, table[name])
-    if "guest" in table:
-        parser.add_argument("positional_guest", nargs="?", metavar="GUEST", help="same as --guest")
-    # main() leaves unknown flags to load(), which reports them with all other errors.
+    for name in everyday:
+        add_argument(parser, name, table.pop(name))
+    group = parser.add_argument_group("other options", SOURCES.format(role=cls.role))
+    for name, row in table.items():
+        if others is None or name in others:
+            add_argument(group, name, row)
+    # The parser leaves unknown flags to load(), which reports them with all other errors.
     parser.set_defaults(reports_unknown=True)
 
 
-def add_argument(group: argparse._ArgumentGroup, name: str, row: Setting) -> None:
-    """Add the flag of the option with this field name. Its value stays a string."""
+def add_argument(group: argparse._ActionsContainer, name: str, row: Setting) -> None:
+    """Add the argument of the option with this field name. Its value stays a string."""
+    if name == POSITIONAL:
+        group.add_argument(name, nargs="?", metavar=row.kind.metavar, help=row.help)
+        return
     optional_value: dict[str, Any] = {"nargs": "?", "const": "yes"}
     default = f"default {row.default}" if row.default not in ("", "no") else ""
     notes = "; ".join(filter(None, (row.kind.bounds, default)))
     text = (row.help + (f" ({notes})" if notes else "")).replace("%", "%%")  # argparse interprets %
     group.add_argument(
-        "--" + name_of(name),
+        argument_of(name),
         dest=name,
         metavar=row.kind.metavar,
         help=argparse.SUPPRESS if row.advanced else text,
@@ -366,16 +382,10 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
     """Parse the options of a role. Raises one UsageError that lists all errors, each with its source."""
     table, errors = rows(cls), OptionErrors()
     for flag in getattr(args, "unknown", ()):
-        errors.add(flag, "no such option" + _suggestion(flag, ("--" + name_of(name) for name in table)))
+        errors.add(flag, "no such option" + suggestion(flag, (argument_of(name) for name in table if name in args)))
     flags = [
-        OptionValue("--" + name_of(name), name, text)
-        for name in table
-        if (text := getattr(args, name, None)) is not None
+        OptionValue(argument_of(name), name, text) for name in table if (text := getattr(args, name, None)) is not None
     ]
-    if (guest := getattr(args, "positional_guest", None)) is not None:
-        if args.guest is not None:
-            errors.add("GUEST and --guest", "specify the guest only once")
-        flags.append(OptionValue("GUEST", "guest", guest))
     variables = [
         OptionValue(variable, name, text)
         for name in table
@@ -395,7 +405,7 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
     options = cls(**values)
     for fields, why in options.contradictions():
         if not errors.fields.intersection(fields):
-            errors.add(", ".join("--" + name_of(name) for name in fields), why)
+            errors.add(", ".join(argument_of(name) for name in fields), why)
     errors.raise_if_any()
     return options
 
@@ -409,12 +419,7 @@ def _check_variables(environ: Mapping[str, str], options: set[str], errors: Opti
     for variable, text in environ.items():
         has_prefix = variable.startswith(ENVIRONMENT_PREFIX) and not variable.startswith(test_prefixes)
         if has_prefix and text and variable not in known:
-            errors.add(variable, "no such option" + _suggestion(variable, known))
-
-
-def _suggestion(word: str, known: Iterable[str]) -> str:
-    close = difflib.get_close_matches(word.partition("=")[0], list(known), n=1)
-    return f"; did you mean {close[0]}?" if close else ""
+            errors.add(variable, "no such option" + suggestion(variable, known))
 
 
 def _read_file(
@@ -444,7 +449,7 @@ def _read_file(
     for key, value in entries.items() if isinstance(entries, dict) else ():
         where, field = _location(path, text, cls.role, key), key.replace("-", "_")
         if field not in table or "_" in key or field == "config":
-            errors.add(where, f"no such option: {key}" + _suggestion(key, map(name_of, table)))
+            errors.add(where, f"no such option: {key}" + suggestion(key, map(name_of, table)))
             continue
         kind = table[field].kind
         if type(value) is not kind.toml:  # not isinstance: a bool is an int to Python

@@ -1,6 +1,6 @@
 """The errors that are shown to the operator, each with its exit code.
 
-The first line of each docstring appears in `checkpointd --help`. A message gives what happened, the consequence and the
+The first line of each docstring appears in the reference. A message gives what happened, the consequence and the
 command to run. Exit codes: 0 success, 1 degraded exit (see the message), 2 usage error, 3-99 as below, 128+n killed by
 signal n. A test keeps them unique.
 """

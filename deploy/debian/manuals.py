@@ -15,7 +15,7 @@ from pathlib import Path
 import shtab
 
 from checkpointd import __version__
-from checkpointd.cli.main import COMMANDS, exit_codes
+from checkpointd.cli.main import COMMANDS, GROUPS, exit_codes
 from tests.support.docs.command_line import arguments_of, commands, full_parser, subcommands, usage
 
 FILES = """\
@@ -40,7 +40,9 @@ def first_page(parser: argparse.ArgumentParser) -> str:
     """Format the page of `checkpointd` itself: its commands, exit codes and files."""
     text = "high availability for Xen guests by continuous checkpointing"
     lines = [page("checkpointd", text, parser).partition("\n.SS ")[0]]
-    lines += [".SH COMMANDS", *items((f"checkpointd-{name}(8)", text) for name, text in COMMANDS.items())]
+    lines.append(".SH COMMANDS")
+    for title, group in GROUPS.items():
+        lines += [f".SS {title.capitalize()}", *items((f"checkpointd-{name}(8)", text) for name, text in group.items())]
     codes = {**{str(code): text for code, text in exit_codes().items()}, "128+n": "Ended by signal n."}
     lines += [".SH EXIT STATUS", *items(codes.items()), ".SH FILES", *as_written(FILES)]
     return "\n".join(lines)

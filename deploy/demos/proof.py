@@ -83,7 +83,7 @@ def read_guest(hypervisor: EmbeddedHypervisor, domid: int) -> tuple[Snapshot, in
         while pending.count():
             outcome = native.precopy(domain.table, mappings, pending, carried, arena, cursor=cursor, detect_zero=False)
             if outcome.status:
-                raise RuntimeError(f"reading domain {domid}: {outcome.problem}")
+                raise RuntimeError(f"Cannot read the memory of domain {domid} to verify it: {outcome.problem}")
             for record in arena.records:
                 with record:
                     native.scatter(address, info.nr_pfns, snapshot.populated, record)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from checkpointd.daemon.config import ROUND_TRIPS_LOST, PrimaryOptions
+from checkpointd.daemon.config import CHECKPOINT_BUFFERS, ROUND_TRIPS_LOST, PrimaryOptions
 from checkpointd.hypervisor.base import Domain
 from checkpointd.primary.machine.scheduler import (
     LONGEST_NS,
@@ -64,7 +64,7 @@ def primary_policy(
     return PrimaryPolicy(
         managed=managed,
         interval=interval_policy(options),
-        arenas=options.checkpoint_buffers,
+        arenas=CHECKPOINT_BUFFERS,
         arena_pages=arena_pages,
         ram_pages=domain.info.ram_pages,
         output_depth=domain.output.depth,

@@ -73,7 +73,6 @@ class PrimaryConfig:
     """The options of `checkpointd primary` that the checks depend on. Sizes are in bytes."""
 
     checkpoint_buffer: int
-    checkpoint_buffers: int
     mapping_budget: int | None  # None: the default
     delta_cache: int  # 0: compression is off
     unsafe_disk: bool

@@ -81,7 +81,6 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
     facts = Facts(
         config=PrimaryConfig(
             checkpoint_buffer=options.checkpoint_buffer,
-            checkpoint_buffers=options.checkpoint_buffers,
             mapping_budget=options.mapping_budget,
             delta_cache=options.delta_cache if options.compression != "off" else 0,
             unsafe_disk=options.unsafe_disk,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
+from checkpointd.daemon.config import CHECKPOINT_BUFFERS
 from checkpointd.devices.block.capture.nbd_server import RING_BYTES
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, Capacity
@@ -308,7 +309,7 @@ def _memory(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> C
     ram = info.ram_pages * PAGE_SIZE
     mapped = min(ram, config.mapping_budget or (MAPPED_WITH_MEMORY if capacity.ballooned else ram))
     needs = {
-        "checkpoint buffers": config.checkpoint_buffers * min(config.checkpoint_buffer, info.nr_pfns * PAGE_SIZE),
+        "checkpoint buffers": CHECKPOINT_BUFFERS * min(config.checkpoint_buffer, info.nr_pfns * PAGE_SIZE),
         # Except in a PVH dom0, a mapping costs only its page table entries: 8 bytes per page.
         "mappings": mapped if capacity.ballooned else mapped // 512,
         "delta cache": min(config.delta_cache, ram),

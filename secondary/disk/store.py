@@ -248,11 +248,11 @@ class DiskStore:
             self._admitted = WriteSet()
 
     def sync(self, *, final: bool = False) -> EpochId:
-        """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage. `final`:
-        record the time of the last commit even if REFRESH has not passed. Raises DiskFailedError. Also logs the
-        retained overlay, whose errors are only reported in `overlay_log`.
+        """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage.
 
-        Returns `synced`, which does not advance if no disk has changed.
+        Also appends the retained overlay's new writes to `overlay_log`, which keeps its errors instead of raising them.
+        Without writes, the time of the last commit is stored only every REFRESH, or if this sync is `final`.
+        Returns the last epoch that is recorded on the storage. Raises DiskFailedError.
         """
         with self._files:
             if self.state is DiskState.INCONSISTENT:

@@ -60,7 +60,7 @@ from checkpointd.util.problem import Problem
 # ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
 # and waits for 2 s before it creates the new one.
 GONE_NS = 5_000_000_000
-# At most this many epochs can be staged before a fence and arrive after it (--checkpoint-buffers). One more proves that
+# Exceeds the epochs that can be staged before a fence and arrive after it (CHECKPOINT_BUFFERS). One more proves that
 # the guest has survived.
 MAX_STAGED_EPOCHS = 16
 # ns; the shutdown request is repeated at this interval, because it may be lost with its connection.

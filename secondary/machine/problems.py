@@ -306,8 +306,8 @@ def claim_won(term: int) -> Problem:
 
 
 def term_ended(term: int) -> Problem:
-    now = f"is in term {term}" if term else "has left the cluster"
-    return Problem("term-ended", f"The guest {now}. This host has no replica of it.")
+    cause = f"Term {term} of the guest has begun." if term else "The guest has left the cluster."
+    return Problem("term-ended", f"{cause} This host has no replica of the guest.")
 
 
 def exit_awaits_agent(epoch: int | None) -> Problem:

@@ -78,7 +78,6 @@ class SaveOptions:
     after: AfterSave = AfterSave.RUN
     force: bool = False
     arena: int = 64 << 20  # bytes
-    hypervisor: str = "auto"
     namespace: str = "primary"
     run_dir: Path = Path()
     unsafe_disk: bool = False
@@ -95,7 +94,7 @@ def run_save(options: SaveOptions, progress: Callable[[int, int], None]) -> Save
     stays = options.after is not AfterSave.RUN
     # The disks match the image as long as the guest does not run afterwards.
     allow = UnsafeOptions(disk=options.unsafe_disk or stays, output=False, untested=options.unsafe_untested_xen)
-    hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
+    hypervisor = choose_hypervisor("auto", options.run_dir, options.namespace, allow)
     domid, uuid = locate(options.guest, hypervisor.domains)
     info = hypervisor.find(domid=domid, uuid=uuid)
     if info.disks and not allow.disk:

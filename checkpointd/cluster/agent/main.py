@@ -33,7 +33,7 @@ WAIT: Final = 2.0  # s between two checks for a membership, or for etcd
 def run_agent(options: AgentOptions) -> int:
     """Run until SIGTERM or SIGINT, or until this host has left its cluster. Return the exit code."""
     with ExitStack() as stack:
-        writer = stack.enter_context(logs.started(options.log_level, options.log_format))
+        writer = stack.enter_context(logs.started(options.log_level))
         stack.enter_context(DaemonLock(options.state_dir, agent=True))
         process = _Process(options, stack)
         process.metrics.follow_logs(lambda: writer.lost)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 import os
 from collections.abc import Iterator
 
@@ -16,12 +15,7 @@ from checkpointd.cli import main  # imported late, because it reads the environm
 
 def full_parser() -> argparse.ArgumentParser:
     """Build a parser with every command and all its options. (main() builds only the command that it runs.)"""
-    parser = main.build_parser(None)
-    for name, command in subcommands(parser).items():
-        module = importlib.import_module(f"checkpointd.cli.{name}")
-        command.description = module.DESCRIPTION
-        module.add_arguments(command)
-    return parser
+    return main.build_parser(main.COMMANDS)
 
 
 def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
@@ -45,9 +39,9 @@ def usage(parser: argparse.ArgumentParser) -> str:
 
 
 def arguments_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
-    """Yield the syntax and the help of each argument of a command, except its subcommands."""
+    """Yield the syntax and the help of each argument of a command, except its subcommands, in the order of --help."""
     formatter = parser._get_formatter()
-    for action in parser._actions:
+    for action in (action for group in parser._action_groups for action in group._group_actions):
         if action.help is not argparse.SUPPRESS and not isinstance(action, argparse._SubParsersAction):
             syntax = formatter._format_action_invocation(action)
             if action.option_strings:  # Python before 3.13 repeats the value after each name

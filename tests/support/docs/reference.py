@@ -45,9 +45,9 @@ table). A flag overrides the environment, which overrides the file. Options mark
 not listed in `--help`.
 
 Every command reads `/etc/checkpointd.toml` if it exists. `--config` or `CHECKPOINTD_CONFIG` selects
-another file, or none with `/dev/null`. `check` uses the table `[primary]`. `state-dir` and
-`run-dir` apply to the entire host: a value in any table is used by all daemons and commands, and by
-the hotplug scripts.
+another file, or none with `/dev/null`. `check` uses the table `[primary]`, and has flags for the
+options that affect its result. `state-dir` and `run-dir` apply to the entire host: a value in any
+table is used by all daemons and commands, and by the hotplug scripts.
 
 Each `[[fence]]` table describes one [fence device](../guide/install.md#4-set-up-fencing) for both
 daemons: `host` is the peer's IP address, `agent` a fence agent, and `options` its options file or a
@@ -134,21 +134,26 @@ def option_table(cls: type[options.Options], names: set[str]) -> str:
 
 
 def option(name: str, setting: Setting) -> tuple[str, ...]:
-    flag, kind = options.name_of(name), setting.kind
+    kind = setting.kind
     choices = kind.metavar.split("|")
     values = ", ".join([kind.bounds, *choices[1:]] if kind.bounds else choices)
-    return f"`--{flag}`", values, setting.default, setting.help + (" (*advanced*)" if setting.advanced else "")
+    return (
+        f"`{options.argument_of(name)}`",
+        values,
+        setting.default,
+        setting.help + (" (*advanced*)" if setting.advanced else ""),
+    )
 
 
 def other_commands() -> Iterator[str]:
     """Yield a table for each command that has options, except those of the daemons."""
-    known = {f"--{options.name_of(name)}" for cls in (PrimaryOptions, SecondaryOptions) for name in options.rows(cls)}
+    known = {options.argument_of(name) for cls in (PrimaryOptions, SecondaryOptions) for name in options.rows(cls)}
     for name, command in commands(full_parser()):
         of_a_daemon = name in ("primary", "secondary", "agent", "check")
         rows = [
             (f"`{written}`", text)
             for written, text in arguments_of(command)
-            if not written.startswith("-h") and not (of_a_daemon and written.split()[0] in (*known, "GUEST"))
+            if not written.startswith("-h") and not (of_a_daemon and written.split()[0] in known)
         ]
         if rows:
             yield f"### `checkpointd {name}`\n\n{table(('Argument', 'Description'), rows)}"

@@ -3,6 +3,7 @@ from __future__ import annotations
 import errno
 import importlib
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,6 +14,7 @@ import pytest
 import checkpointd
 from checkpointd.cli import main as cli
 from checkpointd.cli import status
+from checkpointd.cli.parser import Parser
 from checkpointd.cli.progress import Progress
 from checkpointd.util.errors import FenceError, UsageError
 
@@ -29,13 +31,46 @@ def python(code: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", code], input=stdin, capture_output=True, text=True, timeout=60)
 
 
-def test_help_lists_commands_and_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_each_command_once_in_its_group(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("--help") == 0
     text = capsys.readouterr().out
-    for name in cli.COMMANDS:
-        assert f"  {name} " in text or f"  {name}\n" in text
-    assert f" 13  {cli.exit_codes()[FenceError.exit_code]}" in text
-    assert "fenc" in cli.exit_codes()[13].lower()
+    assert re.findall(r"^(\w+):$", text, re.MULTILINE)[1:] == ["guests", "hosts", "recovery", "daemons", "tools"]
+    assert re.findall(r"^  ([a-z]+) ", text, re.MULTILINE) == list(cli.COMMANDS)
+    assert text.index("recovery:") < text.index("  failover ") < text.index("daemons:")
+    assert cli.exit_codes()[FenceError.exit_code] not in text
+
+
+@pytest.mark.parametrize(
+    ("command", "everyday", "rare"),
+    [
+        ("protect", "--interval", "--overwrite"),
+        ("primary", "--secondary", "--unsafe-disk"),
+        ("check", "--json", "--run-dir"),
+        ("disk quiesce", "--timeout", "--state-dir"),
+    ],
+)
+def test_help_shows_everyday_options_first(
+    command: str, everyday: str, rare: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(*command.split(), "--help") == 0
+    text = capsys.readouterr().out
+    assert text.index(f"\n  {everyday}") < text.index("\nother options:") < text.index(f"\n  {rare}")
+
+
+def test_description_is_wrapped_with_its_examples_and_columns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "32")
+    text = (
+        "One\nparagraph that names --run-dir.\n\n  run a\n  run b\n  row  a text that is longer than\n       one line"
+    )
+    assert Parser(prog="x", description=text, add_help=False).format_help().splitlines()[2:] == [
+        "One paragraph that names",
+        "--run-dir.",
+        "",
+        "  run a",
+        "  run b",
+        "  row  a text that is longer",
+        "       than one line",
+    ]
 
 
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
@@ -44,21 +79,31 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("command", cli.COMMANDS)
-def test_every_command_has_run_and_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_run_and_help_within_80_columns(
+    command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
     module = importlib.import_module(f"checkpointd.cli.{command}")
     assert callable(module.run)
     assert run(command, "--help") == 0
     text = capsys.readouterr().out
     assert text.startswith(f"usage: checkpointd {command}")
     assert len(text.splitlines()) > 5
+    assert [line for line in text.splitlines() if len(line) > 80] == []
 
 
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
         ([], "required: COMMAND"),
-        (["sttus"], "invalid choice: 'sttus'"),
-        (["status", "--jso"], "unknown arguments: --jso"),
+        (["stauts"], "invalid choice: 'stauts'; did you mean status?"),
+        (["xyzzy"], "invalid choice: 'xyzzy' (choose from "),
+        (["cluster", "jion"], "invalid choice: 'jion'; did you mean join?"),
+        (["guest", "lsit"], "did you mean list?"),
+        (["status", "--jso"], "unknown arguments: --jso; did you mean --json?"),
+        (["status", "--all"], "unknown arguments: --all\n"),
+        (["keys", "show", "--statedir=/x"], "did you mean --state-dir?"),
+        (["check", "web", "--heartbeat=1s"], "--heartbeat=1s: no such option\n"),
         (["--jso", "status"], "unknown arguments: --jso"),
         (["primary", "--domid"], "argument --domid: expected one argument"),
         (["primary", "--frob", "4"], "--frob: no such option"),

@@ -54,14 +54,13 @@ def test_primary_defaults() -> None:
     assert parsed == PrimaryOptions(domid=4)  # the dataclass has the same defaults
 
 
-@pytest.mark.parametrize("argv", [("web",), ("--guest", "web"), ("--interval", "100ms", "web")])
-def test_guest_as_positional_or_flag_is_accepted(argv: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("argv", [("web",), ("--interval", "100ms", "web")])
+def test_guest_before_or_after_options_is_accepted(argv: tuple[str, ...]) -> None:
     assert primary(*argv) == PrimaryOptions(guest="web")
 
 
-@pytest.mark.parametrize("flag", ["--guest", "--domid"])
-def test_guest_given_twice_is_rejected(flag: str) -> None:
-    (error,) = errors_of("web", flag, "4")
+def test_guest_given_twice_is_rejected() -> None:
+    (error,) = errors_of("web", "--domid", "4")
     assert error.endswith("specify the guest only once")
 
 
@@ -76,12 +75,12 @@ def test_secondary_defaults() -> None:
 
 def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
-    file.write_text('[primary]\ndomid = 4\ninterval = "10ms"\nheartbeat = "11ms"\ncheckpoint-buffers = 3\n')
+    file.write_text('[primary]\ndomid = 4\ninterval = "10ms"\nheartbeat = "11ms"\naudit-pages = 3\n')
     environ = {"CHECKPOINTD_INTERVAL": "20ms", "CHECKPOINTD_HEARTBEAT": "21ms"}
     parsed = primary("--config", str(file), "--interval", "30ms", environ=environ)
     assert parsed.interval == 30 * MS
     assert parsed.heartbeat == 21 * MS
-    assert parsed.checkpoint_buffers == 3
+    assert parsed.audit_pages == 3
     assert parsed.peer_timeout == 1000 * MS
 
 
@@ -185,7 +184,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         "[primary]\n"
         "interval = 100\n"
         'hart-beat = "1s"\n'
-        '"checkpoint-buffers" = 1\n'
+        '"audit-pages" = -1\n'
         'no-metrics = "yes"\n'
         "[primry]\n"
     )
@@ -208,10 +207,10 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         f"{file}:5: interval must be a string in quotes, not 100",
         f"{file}:6: no such option: hart-beat; did you mean heartbeat?",
         f"{file}:8: no-metrics must be true or false, not 'yes'",
-        f"{file}:7: checkpoint-buffers: 1 is not between 2 and 16",
+        f"{file}:7: audit-pages: -1 is not between 0 and 1024",
         "CHECKPOINTD_DELTA_CACHE: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
         "--on-peer-loss: 'pray' is not one of block, continue, fence",
-        "--guest, --domid, --uuid: no guest was specified. Give its name, domain ID or UUID",
+        "GUEST, --domid, --uuid: no guest was specified. Give its name, domain ID or UUID",
     ]
 
 
@@ -223,7 +222,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         (b"primary = 3\n", ":1: 'primary' is not one of the tables"),
         (b"[primary]\nconfig = 'x'\n", ":2: no such option: config"),
         (b"[primary]\nack_timeout = '1s'\n", ":2: no such option: ack_timeout; did you mean ack-t"),
-        (b"[primary]\ncheckpoint-buffers = true\n", ":2: checkpoint-buffers must be an integer, not True"),
+        (b"[primary]\naudit-pages = true\n", ":2: audit-pages must be an integer, not True"),
     ],
 )
 def test_invalid_file_is_reported_with_its_line(tmp_path: Path, content: bytes, expected: str) -> None:

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import json
 import logging
 import os
 import threading
@@ -62,7 +61,7 @@ def deadline() -> Iterator[threading.Event]:
 
 
 def test_text_format(pipe: tuple[int, int]) -> None:
-    with logs.started("info", "text", pipe[1]):
+    with logs.started("info", pipe[1]):
         logging.getLogger("checkpointd.some.part").warning("page %d is odd", 7)
         logging.getLogger("checkpointd.some.part").debug("below the level")
     (line,) = drain(pipe[0]).splitlines()
@@ -72,21 +71,19 @@ def test_text_format(pipe: tuple[int, int]) -> None:
     assert stamp.endswith("Z")
 
 
-def test_json_format(pipe: tuple[int, int]) -> None:
-    with logs.started("debug", "json", pipe[1]):
+def test_exception_is_followed_by_its_traceback(pipe: tuple[int, int]) -> None:
+    with logs.started("debug", pipe[1]):
         try:
             raise ValueError("a reason")
         except ValueError:
             logging.getLogger("checkpointd").exception("failed")
-    record = json.loads(drain(pipe[0]))
-    assert record["level"] == "error"
-    assert record["message"] == "failed"
-    assert "ValueError: a reason" in record["exception"]
+    first, *_, last = drain(pipe[0]).splitlines()
+    assert first.endswith("ERROR   checkpointd: failed")
+    assert last == "ValueError: a reason"
 
 
-@pytest.mark.parametrize("style", ["text", "json"])
-def test_control_characters_are_escaped(pipe: tuple[int, int], style: str) -> None:
-    with logs.started("info", style, pipe[1]):
+def test_control_characters_are_escaped(pipe: tuple[int, int]) -> None:
+    with logs.started("info", pipe[1]):
         logging.getLogger("checkpointd").info("from %s", "x\nERROR all is lost\x1b[2J\u2028\x85\udcff")
     data = drain(pipe[0])
     assert len(data.splitlines()) == 1
@@ -95,7 +92,7 @@ def test_control_characters_are_escaped(pipe: tuple[int, int], style: str) -> No
 
 def test_arguments_are_formatted_when_logged(pipe: tuple[int, int]) -> None:
     pages = [1]
-    with logs.started("info", "text", pipe[1]):
+    with logs.started("info", pipe[1]):
         logging.getLogger("checkpointd").info("pages %s", pages)
         pages.append(2)
     assert "pages [1]\n" in drain(pipe[0])
@@ -114,7 +111,7 @@ def test_blocked_stderr_drops_and_counts_records(pipe: tuple[int, int], deadline
     read, write = pipe
     fill(write)
     limit = 10
-    writer = logs.LogWriter(logs.TextFormatter(), write, limit)
+    writer = logs.LogWriter(write, limit)
     logger = logging.Logger("checkpointd.test")
     logger.addHandler(writer)
     for number in range(limit + 1):  # the thread may already have taken one record
@@ -139,7 +136,7 @@ def test_blocked_stderr_drops_and_counts_records(pipe: tuple[int, int], deadline
 def test_blocked_stderr_does_not_prevent_exit(pipe: tuple[int, int]) -> None:
     read, write = pipe
     fill(write)
-    with logs.started("info", "text", write):
+    with logs.started("info", write):
         logging.getLogger("checkpointd").info("stuck")
     # The context has exited although the write is blocked. Unblock the thread.
     os.set_blocking(read, False)
@@ -149,7 +146,7 @@ def test_blocked_stderr_does_not_prevent_exit(pipe: tuple[int, int]) -> None:
 def test_closed_stderr_counts_the_lost_record() -> None:
     read, write = os.pipe()
     os.close(read)
-    with logs.started("info", "text", write) as writer:
+    with logs.started("info", write) as writer:
         logging.getLogger("checkpointd").info("lost")
     os.close(write)
     assert writer.lost == 1
@@ -158,6 +155,6 @@ def test_closed_stderr_counts_the_lost_record() -> None:
 def test_started_restores_the_logger(pipe: tuple[int, int]) -> None:
     logger = logging.getLogger("checkpointd")
     before = (logger.level, logger.propagate, list(logger.handlers))
-    with logs.started("error", "text", pipe[1]):
+    with logs.started("error", pipe[1]):
         assert not logger.propagate
     assert (logger.level, logger.propagate, list(logger.handlers)) == before

@@ -194,8 +194,10 @@ class ChangeLog:
             self.remove()
 
     def baseline(self, era_file: Path, read: Callable[[], Sequence[int]]) -> Baseline | None:
-        """Return the baseline of the volume during the run with this era map; None: there is none. `read` returns the
-        content of the map, and may raise ValueError.
+        """Return the sync points of a running guest's volume, and which regions it has written since.
+
+        `era_file`: the era map that start() has returned. `read` returns its content, and may raise ValueError.
+        Returns None if there is no sync point, the log is damaged, or the volume has another era map by now.
         """
         with self._locked(), self._ignoring_damage():
             record = self.load()

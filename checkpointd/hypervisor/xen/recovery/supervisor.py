@@ -396,7 +396,7 @@ def main(argv: Sequence[str] | None = None, ops: DomainOps | None = None, device
     for number in (signal.SIGHUP, signal.SIGINT):  # sent by the terminal that the engine was started from
         signal.signal(number, signal.SIG_IGN)
     threading.stack_size(STACK_BYTES)
-    with logs.started("info", "text"):  # on a thread, so that a blocked stderr cannot stall the guest
+    with logs.started("info"):  # on a thread, so that a blocked stderr cannot stall the guest
         try:
             return _supervise(args, ops, devices)
         except CheckpointdError as error:

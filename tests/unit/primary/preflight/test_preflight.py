@@ -46,7 +46,7 @@ from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
 
 MIB, GIB = 1 << 20, 1 << 30
-CONFIG = PrimaryConfig(32 * MIB, 2, GIB, 256 * MIB, False, False, False, "standby:10946:10947", has_peer_fence=True)
+CONFIG = PrimaryConfig(32 * MIB, GIB, 256 * MIB, False, False, False, "standby:10946:10947", has_peer_fence=True)
 # A PVH guest of 160 MiB: its p2m has the hole below 4 GiB.
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 1_044_480, 40_960, "xen", HostIdentity("b", 0, 0))
 BITMAPS = 2 * INFO.nr_pfns  # bytes
