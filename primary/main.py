@@ -19,7 +19,7 @@ from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.ha import permits, start_gate
 from checkpointd.ha.fencing.process import ProcessFence
-from checkpointd.ha.ownership import Ownership, PeerAddress, Side
+from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError, OwnershipStore
 from checkpointd.hypervisor.base import Domain, DomainInfo, EndReason, Hypervisor, PeerEndpoint, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
@@ -28,7 +28,7 @@ from checkpointd.primary import managed
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.domain_info import identity_of
+from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import (
     DomainBusyError,
     HypervisorError,
@@ -91,16 +91,18 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                 log.info("Protection is paused to resize the guest's disks.")
             else:
                 log.log(logging.ERROR if status.exit_code else logging.INFO, "%s", status.reason)
-            stored = _store_exit(records, options.run_dir, info, status, first.cluster_term)
+            stored = _store_exit(records, options.run_dir, info, status, managed.cluster_term(first))
             if status.failed_over or status.switched_over:  # skip the toolstack's actions: nothing may be started here
                 return status.exit_code
-            if first.cluster and (status.detached or action is NextAction.NEW_TERM):
+            if first.arbiter is ArbiterKind.CLUSTER and (status.detached or action is NextAction.NEW_TERM):
                 if stored and not status.detached:  # an operator has overridden the compare-and-swap
                     hypervisor.unblock_output(info)
                 return status.exit_code
             if status.guest is EndReason.REBOOT:
                 start_gate.wait(records, info.uuid, log.error, lambda: stop.requested, run_dir=options.run_dir)
-                if first.cluster and stop.requested:  # the gate has not opened, so the agent completes the reboot
+                if (
+                    first.arbiter is ArbiterKind.CLUSTER and stop.requested
+                ):  # the gate has not opened, so the agent completes the reboot
                     return status.exit_code
             if action is not NextAction.RESIZE:
                 hypervisor.handle_shutdown(info, status.guest)
@@ -132,7 +134,7 @@ def _inherit_mode(
     for good. Raises StateError.
     """
     record = records.load(info.uuid)
-    if not record.colo or record.cluster:
+    if not record.colo or record.arbiter is ArbiterKind.CLUSTER:
         return options
     if options.mode is not None:
         records.update(info.uuid, lambda old: replace(old, colo=False))
@@ -198,7 +200,9 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
             start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped, run_dir=options.run_dir)
         hypervisor.handle_shutdown(info, reason)
     # The toolstack may be recreating the domain. After a clean shutdown, the last engine has already waited for that.
-    _await_domain(hypervisor, uuid, stopped, RECREATE_TIMEOUT if left or record.secondary is not None else 0.0)
+    _await_domain(
+        hypervisor, uuid, stopped, RECREATE_TIMEOUT if left or record.replicated or record.has_replica else 0.0
+    )
     return hypervisor.find(uuid=uuid)
 
 
@@ -228,7 +232,7 @@ def _store_exit(
     def updated(record: Ownership) -> Ownership:
         # A failover within this host, the guest's next domain or the agent may have changed the record meanwhile.
         nonlocal current
-        current = (record.domain, record.cluster_term) == (identity_of(info), cluster_term)
+        current = (record.domain, managed.cluster_term(record)) == (identity_of(info), cluster_term)
         return status.apply_to(record) if current else record
 
     try:
@@ -282,19 +286,19 @@ def _protect(
 
     def update(change: Callable[[Ownership], Ownership]) -> Ownership:
         def in_term(old: Ownership) -> Ownership:
-            managed.require_term(old, first.cluster_term)
+            managed.require_term(old, managed.cluster_term(first))
             return change(old)
 
         return records.update(info.uuid, in_term)
 
-    standby = first.peer if first.cluster else None
+    standby = first.peer if first.arbiter is ArbiterKind.CLUSTER else None
     keys, endpoint = client_keys(options, standby.key if standby else "")
     with ExitStack() as stack:
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
         before = records.load(info.uuid)
-        managed.require_term(before, first.cluster_term)
-        replicated = before.secondary is Side.PEER  # an earlier engine did not shut down cleanly
+        managed.require_term(before, managed.cluster_term(first))
+        replicated = before.replicated  # an earlier engine did not shut down cleanly
         handed_over = before.handed_over if before.domain == identity_of(info) else 0
         if replicated and before.domain != identity_of(info):
             # This domain has bypassed the start gate, and the secondary may still promote an earlier one. Buffer output
@@ -335,7 +339,7 @@ def _protect(
             replicated=replicated,
             unprotected=unprotected,
             generations=record.generations,
-            managed=first.cluster is not None,
+            managed=first.arbiter is ArbiterKind.CLUSTER,
             handed_over=handed_over,
             store_handover=lambda epoch: update(lambda old: replace(old, handed_over=epoch)),
             store_split_brain=lambda problem: update(lambda old: old.diverged(problem)),

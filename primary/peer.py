@@ -13,6 +13,7 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.send import SendSession
 from checkpointd.primary.stats import PrimaryStats
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.wire import messages
 from checkpointd.wire.messages import SEED_BYTES
 
@@ -95,7 +96,7 @@ class SecondaryPeer:
             first_epoch=first_epoch,
             resume=resume,
             generations=self._generations,
-            managed=self._managed,
+            arbiter=ArbiterKind.CLUSTER if self._managed else ArbiterKind.PAIR,
             colo=self._colo,
         )
 

@@ -28,12 +28,12 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
 from checkpointd.ha import containment, permits, start_rules
-from checkpointd.ha.cluster_record import ClusterRecord
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import FailoverRecord, Lineage, Ownership
 from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha.term import TermRecord
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
 from checkpointd.hypervisor.capacity import secondary_vm_memory
 from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
@@ -55,7 +55,7 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.util import codec, failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.domain_info import identity_of
+from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, UsageError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.problem import Problem
@@ -194,7 +194,9 @@ class SecondaryService:
     def _recover_driver(
         self, record: Ownership, name: str, last: StateChange | None = None, worker: ReplicaWorker | None = None
     ) -> GuestDriver:
-        if record.cluster and record.failover:  # the last driver may have ended before the claim was synced
+        if (
+            record.arbiter is ArbiterKind.CLUSTER and record.failover
+        ):  # the last driver may have ended before the claim was synced
             self._records.update(record.uuid, lambda unchanged: unchanged)
         name = name or record.name or (record.failover.name if record.failover else "")
         return self._new_driver(record, name, record.failover, last, worker)
@@ -331,22 +333,21 @@ class SecondaryService:
         self._command(guest, lambda driver: driver.claim(term))
 
     def promote(self, guest: str, record: Any) -> None:
-        """Adopt `record`, an encoded ClusterRecord with which this host's claim has won, and begin to start the guest.
+        """Adopt `record`, an encoded TermRecord with which this host's claim has won, and begin to start the guest.
         The state is then `promoting`, `active` or `failed`. Idempotent. Raises OwnershipError and StateError.
         """
         try:
-            won = codec.decode(ClusterRecord, record)
+            won = codec.decode(TermRecord, record)
         except codec.CodecError as error:
             raise UsageError(f"The record for {guest} is invalid: {error}. Nothing was changed.") from None
 
         def promoted(old: Ownership) -> Ownership:
-            stored = old.cluster
-            if stored is None or won.owner != stored.host or not (stored.has_claim or stored.record == won):
+            if won.owner != old.host or not (old.has_claim or old.term_record == won):
                 raise OwnershipError(
                     f"This host has no claim to {old.display_name} that term {won.term} could follow from. Nothing "
                     "was changed. Check `checkpointd status`."
                 )
-            return old.adopted(stored.host, won, None)
+            return old.adopted(won)
 
         failpoints.point("secondary.before-promote")
         permits.update(self._records, self._options.run_dir, guest, promoted)
@@ -366,7 +367,7 @@ class SecondaryService:
         or the guest has left the cluster: until then the replica may belong to a claim that has won.
         """
         record = self._records.load(guest)
-        if record.cluster and record.term < term:
+        if record.arbiter is ArbiterKind.CLUSTER and record.term < term:
             raise OwnershipError(
                 f"The replica of {record.display_name} is not dropped, because this host has not adopted term {term}. "
                 "Check `checkpointd status`."
@@ -395,7 +396,7 @@ class SecondaryService:
             try:
                 record = self._records.load(guest)
                 driver = self._follow(record)
-                if driver is None and record.cluster:
+                if driver is None and record.arbiter is ArbiterKind.CLUSTER:
                     driver = self._admit(record)
                 if driver is None or not driver.managed:
                     raise OwnershipError(f"{record.display_name} is not in a cluster. Nothing was changed.")
@@ -521,7 +522,7 @@ class SecondaryService:
             record = self._records.load(request.uuid)
         except StateError as error:
             log.error("%s: Objecting to a start of the guest on its other host. %s", request.uuid, error)
-            respond(messages.StartReply(start_rules.unreadable_record(request.uuid, term=request.cluster_term)))
+            respond(messages.StartReply(start_rules.unreadable_record(request.uuid, request.arbiter)))
             return
         source = Lineage(request.generations, request.domain)
         comparison = containment.compare(record, volumes, source, request.content or {})
@@ -531,10 +532,16 @@ class SecondaryService:
             comparison,
             running=running is not False,
             replica=driver.may_promote if driver else self._has_quarantined_replica(request.uuid),
-            term=request.cluster_term,
+            arbiter=request.arbiter,
+            term=request.adopted_term,
         )
-        if driver and refusal is None and admits(record, peer.key.decode(), request.cluster_term):
-            driver.handle(ev.BootPermitted(request.cluster_term))
+        if (
+            driver
+            and refusal is None
+            and request.arbiter is record.arbiter
+            and admits(record, peer.key.decode(), request.adopted_term)
+        ):
+            driver.handle(ev.BootPermitted(request.adopted_term))
         extents = containment.extents_of(volumes) if refusal and refusal.code == RefusalCode.NOT_COMPARED else {}
         send = partial(respond, messages.StartReply(refusal, extents))
         if request.discarded and driver is not None and record.conflict:
@@ -552,7 +559,7 @@ class SecondaryService:
         except StateError as error:
             reply = messages.HandoverReply(messages.HandoverOutcome.PENDING, Problem("record-unreadable", str(error)))
         else:
-            if record.cluster:
+            if record.arbiter is ArbiterKind.CLUSTER:
                 return
             guest_here = self._runs_other_domain(uuid, quiet=True)
             reply = reply_from_record(self._records, record, header.term, guest_here=guest_here)
@@ -577,11 +584,11 @@ class SecondaryService:
                     quarantine.on_hello(peer, hello)
                 return
             driver = self._follow(record)
-            if hello.managed and not self._admits_managed(peer, hello, record, driver):
+            if hello.arbiter is ArbiterKind.CLUSTER and not self._admits_managed(peer, hello, record, driver):
                 return
-            if record.cluster and not hello.managed:
+            if record.arbiter is ArbiterKind.CLUSTER and hello.arbiter is ArbiterKind.PAIR:
                 self._admission.refuse_managed(info)
-            if driver is not None and driver.managed and not hello.managed:
+            if driver is not None and driver.managed and hello.arbiter is ArbiterKind.PAIR:
                 self._remove_driver(driver)
                 driver = None
             idle = driver is None or driver.is_idle
@@ -596,7 +603,7 @@ class SecondaryService:
             if here is None:  # a wrong reply would pause the guest on the primary, or let it run twice
                 self._unanswered[uuid] = (peer, hello)
                 return
-            if here and not (record.generations or failed_over or hello.managed):
+            if here and not (record.generations or failed_over or hello.arbiter is ArbiterKind.CLUSTER):
                 self._admission.refuse_clone(info)  # otherwise the lineage of the two copies decides
             driver = driver or self._admit(record)
         except CheckpointdError as error:
@@ -624,7 +631,7 @@ class SecondaryService:
         driver = self._drivers.get(record.uuid)
         if driver is not None and driver.managed:
             driver.handle(ev.RecordLoaded(record))
-        elif driver is not None and record.cluster:
+        elif driver is not None and record.arbiter is ArbiterKind.CLUSTER:
             self._remove_driver(driver)
             return None
         return driver

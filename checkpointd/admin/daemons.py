@@ -21,6 +21,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util import codec, selector
 from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, DaemonError, NoSuchDomainError
 from checkpointd.util.problem import Problem
 
@@ -218,7 +219,7 @@ def _locked_guests(state_dir: Path, daemons: Iterable[DaemonStatus]) -> list[Uns
     with suppress(OSError, CheckpointdError):  # the state directory belongs to another user
         for record in (record for records in OwnershipStore.all_in(state_dir) for record in records.records()):
             problem = record.conflict
-            if problem is None and record.volumes and record.uuid not in served and record.cluster is None:
+            if problem is None and record.volumes and record.uuid not in served and record.arbiter is ArbiterKind.PAIR:
                 problem = start_rules.may_start(record, start_rules.StartAttempt(""), None)
             if problem is not None:
                 found.append(UnservedGuest(record.uuid, record.name, None, problem))

@@ -15,7 +15,8 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Copy
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
 
 
@@ -111,7 +112,7 @@ class DiscardPlan:
 
     @property
     def may_be_only_copy(self) -> bool:
-        return self.guest.record.owner is Side.LOCAL and not self.guest.record.conflict
+        return self.guest.record.copy is Copy.CURRENT and not self.guest.record.conflict
 
     def execute(self) -> None:
         if self.secondary:
@@ -129,7 +130,7 @@ def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | Non
             f"{guest.quoted} is running on this host as domain {running[1].domid}. Nothing was discarded. Shut it "
             "down or destroy it first."
         )
-    if guest.record.cluster and (guest.record.cluster.has_claim or guest.record.never_ran):
+    if guest.record.arbiter is ArbiterKind.CLUSTER and (guest.record.has_claim or guest.record.never_ran):
         raise OwnershipError(
             f"A failover of {guest.quoted} to this host is in progress, and may still succeed. Nothing was discarded. "
             "Retry when `checkpointd status` shows its result."
@@ -139,6 +140,6 @@ def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | Non
     # The secondary may use another namespace than this record.
     if replica is None or replica.host_dir != str(guest.records.host_dir.absolute()):
         return DiscardPlan(guest, losses, None)
-    if guest.record.secondary is Side.LOCAL and replica.committed_epoch is not None:
+    if guest.record.has_replica and replica.committed_epoch is not None:
         losses.append(f"the replica of its memory, epoch {replica.committed_epoch}")
     return DiscardPlan(guest, losses, secondary)

@@ -18,7 +18,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha import permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import DamagedRecordError, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -72,7 +72,7 @@ class StoredGuest:
 
     @property
     def is_standby(self) -> bool:
-        return bool(self.record.replicas) or self.record.secondary is Side.LOCAL
+        return bool(self.record.replicas) or self.record.has_replica
 
     def running(self, run_dir: Path) -> tuple[Hypervisor, DomainInfo] | None:
         """Return the guest's domain on this host, paused or not; None: it has none. Raises HypervisorError."""
@@ -317,8 +317,7 @@ def discard(guest: StoredGuest) -> None:
         if current.generations != guest.record.generations:  # the operator has seen the losses of these
             _require_same(current, guest.record)
         # An owner's record would count in `cluster rebuild`. Without one, the agent adopts the record in etcd.
-        stored = current.cluster
-        return (current.unmanaged() if stored and (stored.is_owner or stored.has_claim) else current).discarded()
+        return (current.left_cluster() if current.is_owner or current.has_claim else current).discarded()
 
     record = guest.records.update(guest.record.uuid, discarded)
     if record.peer is not None and record.peer.port:
@@ -379,7 +378,7 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
             return record.with_volumes([replace(same, path=str(path))])  # only its name has changed
         # Unless this adds a disk to those that the guest has here, it must not boot from what is here.
         adds = record.generations and record.volume(str(path)) is None
-        record = record if adds else replace(record, owner=Side.PEER)
+        record = record if adds else record.outdated()
         return record.with_volumes([VolumeRecord(str(path), probe.identity, VolumeContent.UNKNOWN)])
 
     record = records.update(uuid, assigned)

@@ -7,6 +7,7 @@ import argparse
 from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.util.domain_info import ArbiterKind
 
 DESCRIPTION = """\
 Discard this host's copy of a guest: its disks here, and any replica of its memory. Run it on the host that loses a
@@ -31,9 +32,9 @@ def run(args: argparse.Namespace) -> int:
     arguments.confirm(args, name, "Nothing was discarded")
     plan.execute()
     wake_agent(args.run_dir)  # `cluster rebuild` uses its report
-    if stored := plan.guest.record.cluster:
+    if plan.guest.record.arbiter is ArbiterKind.CLUSTER:
         then = "The agents may now overwrite its volumes."
-        if stored.is_owner:
+        if plan.guest.record.is_owner:
             then = (
                 f"If another host owns it too, run `checkpointd cluster rebuild`. Otherwise run `checkpointd failover "
                 f"{quoted} --force` on the host that has its disks."

@@ -87,9 +87,7 @@ def _list(state_dir: Path) -> None:
     for records in OwnershipStore.all_in(state_dir):
         for record in filter(lambda record: record.volumes, records.records()):
             generation = record.generations[-1] if record.generations else "unknown"
-            print(
-                f"{record.display_name}: term {record.term}, owner {record.owner or 'unknown'}, generation {generation}"
-            )
+            print(f"{record.display_name}: term {record.term}, copy {record.copy}, generation {generation}")
             for volume in record.volumes:
                 print(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
             if refusal := start_rules.may_start(record, start_rules.StartAttempt(""), None):

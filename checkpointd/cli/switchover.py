@@ -10,6 +10,7 @@ from checkpointd.cli import arguments, cluster_commands
 from checkpointd.cluster.membership import Membership
 from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.util import selector
+from checkpointd.util.domain_info import ArbiterKind
 
 DESCRIPTION = """\
 Move a protected guest to the host that has its replica, with its memory, its disks and its open connections.
@@ -46,5 +47,6 @@ def _is_in_pair(state_dir: Path, guest: str) -> bool:
     """Return whether a primary on this host protects the guest outside the cluster."""
     records = (record for store in OwnershipStore.all_in(state_dir) for record in store.records())
     return any(
-        selector.matches(guest, each) and not each.cluster and has_primary(state_dir, each.uuid) for each in records
+        selector.matches(guest, each) and each.arbiter is ArbiterKind.PAIR and has_primary(state_dir, each.uuid)
+        for each in records
     )

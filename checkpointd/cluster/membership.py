@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from checkpointd.ha.cluster_record import HostId
+from checkpointd.ha.term import HostId
 from checkpointd.util import atomic, codec
 from checkpointd.util.errors import StateError, UsageError
 

@@ -10,9 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from checkpointd.ha.cluster_record import StoredRecord
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.domain_info import DomainState as DomainState
 from checkpointd.util.problem import Problem
 
@@ -53,6 +54,34 @@ class ReplicaReport:
     state: ReplicaState
     term: int = 0  # of the session that has written the replica; 0: not known
     handover: bool = False  # HANDOVER has arrived in that term
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRecord:
+    """What a host reports of its ownership record. The members are those of Ownership."""
+
+    host: HostId
+    record: TermRecord
+    intent: int = 0
+
+    @classmethod
+    def of(cls, ownership: Ownership) -> StoredRecord | None:
+        """Return the report; None: the guest is not in the cluster, so its terms are unrelated to those in etcd."""
+        if ownership.arbiter is ArbiterKind.PAIR:
+            return None
+        return cls(ownership.host, ownership.term_record, ownership.intent)
+
+    @property
+    def is_owner(self) -> bool:
+        return self.record.owner == self.host
+
+    @property
+    def is_standby(self) -> bool:
+        return self.record.standby == self.host
+
+    @property
+    def has_claim(self) -> bool:
+        return self.is_standby and self.intent > self.record.term
 
 
 @serializable

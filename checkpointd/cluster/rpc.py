@@ -28,7 +28,7 @@ from checkpointd import __version__
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.schema import Host
 from checkpointd.daemon.control import ERROR_CLASSES
-from checkpointd.ha.cluster_record import HostId
+from checkpointd.ha.term import HostId
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, UsageError, WireError

@@ -2,7 +2,7 @@
 
     /checkpointd/hosts/ID            Host
     /checkpointd/guests/UUID/spec    GuestSpec
-    /checkpointd/guests/UUID/record  ClusterRecord (ha/cluster_record.py)
+    /checkpointd/guests/UUID/record  TermRecord (ha/term.py)
     /checkpointd/guests/UUID/frozen  Problem: why this record may not change
     /checkpointd/frozen              Problem: why no record may change
     /checkpointd/identity            Identity
@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from checkpointd.ha.cluster_record import ClusterRecord, HostId, host_id
+from checkpointd.ha.term import HostId, TermRecord, host_id
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
@@ -80,7 +80,7 @@ class GuestSpec:
 @dataclass(frozen=True, slots=True)
 class Guest:
     spec: GuestSpec
-    record: ClusterRecord
+    record: TermRecord
 
 
 @serializable

@@ -23,7 +23,7 @@ from checkpointd.cluster import etcd
 from checkpointd.cluster.etcd import Clause, EtcdClient, EtcdError, ForeignClusterError, MemberHealth
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host, Identity
-from checkpointd.ha.cluster_record import ClusterRecord, HostId
+from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import ClusterError
@@ -99,7 +99,7 @@ def decode_state(values: Mapping[str, bytes]) -> ClusterState:
     hosts = [host for key in sorted(values) if key.startswith(HOSTS) and (host := decode(Host, key, values))]
     guests, frozen_guests = {}, {}
     for uuid in sorted({key.removeprefix(GUESTS).partition("/")[0] for key in values if key.startswith(GUESTS)}):
-        spec, record = decode(GuestSpec, spec_key(uuid), values), decode(ClusterRecord, record_key(uuid), values)
+        spec, record = decode(GuestSpec, spec_key(uuid), values), decode(TermRecord, record_key(uuid), values)
         if spec and record:
             guests[uuid] = Guest(spec, record)
         else:
@@ -229,9 +229,7 @@ class ClusterStore(Closing):
             self._snapshot = snapshot
             return self._state
 
-    def compare_and_swap(
-        self, uuid: str, old: ClusterRecord, new: ClusterRecord, *, unfreeze: bool = False
-    ) -> ClusterRecord:
+    def compare_and_swap(self, uuid: str, old: TermRecord, new: TermRecord, *, unfreeze: bool = False) -> TermRecord:
         """Replace the guest's record if it equals `old`. Return the record that is now in etcd, which is never `old`.
 
         Raises EtcdError also if the cluster or the guest is frozen, or if `new` names a host that is not a member.

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
+from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.problem import Problem
 
@@ -164,7 +164,7 @@ def summarize(
     )
 
 
-def newest_record(uuid: str, record: ClusterRecord, reports: Mapping[HostId, HostReport]) -> ClusterRecord:
+def newest_record(uuid: str, record: TermRecord, reports: Mapping[HostId, HostReport]) -> TermRecord:
     """Return the record with the highest term among `record` and those that the hosts have adopted."""
     stored = (guest.stored for report in reports.values() if (guest := report.guests.get(uuid)))
     return max((record, *(each.record for each in stored if each)), key=lambda each: each.term)

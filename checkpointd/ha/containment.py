@@ -25,8 +25,8 @@ from checkpointd.devices.block.tracking.write_evidence import (
     Integrity,
     VolumeEvidence,
 )
-from checkpointd.ha.ownership import TRACKED, Lineage, Ownership, VolumeContent, origin_of
-from checkpointd.util.domain_info import GENERATIONS_MAX
+from checkpointd.ha.ownership import TRACKED, Copy, Lineage, Ownership, VolumeContent, origin_of
+from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 
 
 class Verdict(StrEnum):
@@ -163,11 +163,13 @@ def compare_memory(ours: Lineage, source: Lineage) -> Reason | None:
 
 def _compare_generations(record: Ownership, source: Lineage) -> Reason | None:
     ours, theirs = record.generations, source.generations
-    if record.owner is None or not ours:
+    if record.copy is Copy.UNKNOWN or not ours:
         return Reason.NO_RECORD
     reason = ancestry(ours, theirs)
     # Every term of a cluster adds a generation, so the source may have dropped all common ones but its origin.
-    truncated = record.cluster is not None and reason is Reason.BOTH_CHANGED and len(theirs) == GENERATIONS_MAX
+    truncated = (
+        record.arbiter is ArbiterKind.CLUSTER and reason is Reason.BOTH_CHANGED and len(theirs) == GENERATIONS_MAX
+    )
     if truncated and set(ours) & set(theirs) == {origin_of(ours)} == {origin_of(theirs)}:
         reason = None
     return reason or (Reason.UNBUFFERED if record.unbuffered else None)

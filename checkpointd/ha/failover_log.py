@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_this_boot
@@ -30,8 +31,8 @@ class FailoverLog:
 
     FENCING is on stable storage before the old guest is fenced. If it cannot be written, nothing is fenced. Each later
     phase is written after it is reached and before the next step. If that write fails, the failover continues: a record
-    that is one phase behind only makes the next process more cautious. FINISHED is the exception for a managed guest,
-    which can be relinquished for as long as that phase is not stored.
+    that is one phase behind only makes the next process more cautious. FINISHED is the exception for a guest that
+    can be relinquished for as long as that phase is not stored.
     """
 
     def __init__(self, records: OwnershipStore) -> None:
@@ -60,7 +61,7 @@ class FailoverLog:
         finishing = phase is FailoverPhase.FINISHED
 
         def advanced(record: Ownership) -> Ownership:
-            obsolete = record.cluster is not None and not (record.failover and record.failover.is_of(record))
+            obsolete = record.arbiter is ArbiterKind.CLUSTER and not (record.failover and record.failover.is_of(record))
             if record.is_promotion_cancelled or obsolete or (record.failover and record.failover.booted):
                 if finishing:
                     raise OwnershipError(f"The failover of {record.display_name} was cancelled. It is not started.")
@@ -92,7 +93,7 @@ class FailoverLog:
 
 def _may_relinquish(record: Ownership) -> bool:
     """Return whether another host may continue the guest, on the evidence that its failover is not FINISHED."""
-    return record.cluster is not None or (record.failover is not None and record.failover.handover)
+    return record.arbiter is ArbiterKind.CLUSTER or (record.failover is not None and record.failover.handover)
 
 
 def fence_summary(failover: FailoverRecord) -> str:

@@ -10,21 +10,24 @@ whose acknowledged writes this host's copy contains, oldest first. A replica con
 A failover inherits the generation that it interrupts. The old host's volumes may have later writes, but output commit
 has kept those from every client, or the secondary VM has made them too. If that is not certain, nothing is inherited.
 
-A guest of a cluster is *managed*. Its terms come from the records in etcd that this host adopts (cluster_record.py).
+A failover is the same with either arbiter (term.py): the standby stores claimed(), and then adopted() of the next term.
+If the guest cannot start, promotion_cancelled() and a further term relinquish it to the former owner.
 """
+
+# ruff: noqa: SLF001 - a transition continues on the instance that its last step has returned
 
 from __future__ import annotations
 
 import secrets
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId, StoredRecord
+from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import GENERATIONS_MAX
+from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.problem import Problem
 
@@ -42,11 +45,12 @@ def origin_of(generations: tuple[str, ...]) -> str | None:
     return next(overrides, generations[0] if generations else None)
 
 
-class Side(StrEnum):
-    """One of the guest's two hosts, as seen from the host that has the record."""
+class Copy(StrEnum):
+    """What is known of this host's copy of the guest. Even that of the owner is not always current."""
 
-    LOCAL = "local"
-    PEER = "peer"
+    CURRENT = "current"  # the guest has last run here, or has failed over to this host
+    STALE = "stale"  # another host has, or may have, later writes
+    UNKNOWN = "unknown"  # the record was lost or restored
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +111,8 @@ class FailoverRecord:
     proof: str = ""  # from FEEDING on: the evidence that the old guest has stopped, or that it was not fenced
     domid: int | None = None  # from SEALED on: the new domain's
     paused: bool = False  # from SEALED on: the new domain stays paused (promote-paused)
-    generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for relinquished()
-    handover: bool = False  # in a pair: the old guest is paused, and may get the term back while this one never_ran
+    generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for a relinquish
+    handover: bool = False  # the old guest is paused, and may get the term back while this one never_ran
     complete: bool = True  # of a claim: the copy here is known to have every write that the old guest has confirmed
     booted: bool = False  # the start gate has admitted a boot since, so the replica is older than the volumes
 
@@ -129,9 +133,25 @@ class Ownership:
     """What one host has on stable storage about one guest. The defaults describe a guest that was never protected."""
 
     uuid: str
-    term: int = 0  # grows with each change of ownership; 0: the guest was never protected
-    owner: Side | None = Side.LOCAL  # the host that may boot the guest; None: unknown, the record was restored
-    secondary: Side | None = None  # the host that may have a replica of the guest's memory, and fail over to it
+    # The last TermRecord that this host has adopted.
+    term: int = 0  # 0: the guest was never protected
+    _: KW_ONLY
+    owner: HostId = THIS_HOST
+    standby: HostId | None = None
+    cause: Cause = Cause.PROTECT
+    previous: HostId | None = None
+
+    host: HostId = THIS_HOST
+    arbiter: ArbiterKind = ArbiterKind.PAIR
+    # The highest term that this host may have requested. Stored first, because a request that has timed out can still
+    # be applied. On the standby, an intent above `term` is its *claim*: the secondary then sends nothing that could
+    # release the owner's output, until a later term is adopted.
+    intent: int = 0
+
+    # What only this host can determine.
+    copy: Copy = Copy.CURRENT
+    has_replica: bool = False  # this host may have a replica of the guest's memory
+    replicated: bool = False  # the peer may have such a replica, or have started the guest from it
     next_epoch: int = 1  # the first epoch number that is not reserved
     promoted: bool = False  # this host became the owner in this term, by a failover
     failover: FailoverRecord | None = None  # a failover to this host that is not finished
@@ -145,7 +165,6 @@ class Ownership:
     handed_over: int = 0  # the last epoch of a switchover, from which the peer may have started `domain`; 0: none
     unbuffered: bool = False  # output may have left this host before its epoch was acked, unknown to the peer
     colo: bool = False  # in a pair: the peer has protected the guest in COLO mode, and no --mode was given here since
-    cluster: StoredRecord | None = None  # None: the guest is not in a cluster
 
     def volume(self, path: str) -> VolumeRecord | None:
         """Return the guest's volume at this path; None: it has none there."""
@@ -162,9 +181,24 @@ class Ownership:
         return {volume.disk: volume.path for volume in self.volumes if volume.content in REPLICAS}
 
     @property
-    def cluster_term(self) -> int:
-        """The term of the adopted record; 0: the guest is not managed."""
-        return self.cluster.record.term if self.cluster else 0
+    def term_record(self) -> TermRecord:
+        return TermRecord(self.term, self.owner, self.standby, self.cause, self.previous)
+
+    @property
+    def is_owner(self) -> bool:
+        return self.owner == self.host
+
+    @property
+    def is_standby(self) -> bool:
+        return self.standby == self.host
+
+    @property
+    def has_claim(self) -> bool:
+        return self.is_standby and self.intent > self.term
+
+    def is_past(self, arbiter: ArbiterKind, term: int) -> bool:
+        """Return whether this `term` of this `arbiter` has ended, so that its sessions may store nothing."""
+        return self.arbiter is not arbiter or self.term > term
 
     @property
     def never_ran(self) -> bool:
@@ -186,7 +220,7 @@ class Ownership:
         """Return the record for a domain that runs here with these volumes. `inherit`: its data descends from the
         record's generations; otherwise it begins an unrelated history.
         """
-        same = domain == self.domain and self.owner is Side.LOCAL and inherit
+        same = domain == self.domain and self.copy is Copy.CURRENT and inherit
         record = self if same else self._next_generation(inherit=inherit)
         return replace(record, domain=domain).with_volumes(volumes)
 
@@ -198,24 +232,21 @@ class Ownership:
         volumes = (
             each if each.disk in attached else replace(each, content=VolumeContent.UNKNOWN) for each in self.volumes
         )
-        return replace(self, term=max(self.term, 1), secondary=Side.PEER, peer=peer, volumes=tuple(volumes))
-
-    def in_term(self, term: int) -> Ownership:
-        """Return the record in `term`, unless it is in that term or a later one."""
-        return self if term <= self.term else replace(self, term=term, promoted=False, failover=None)
+        record = replace(self._with_roles(self.host, peer.host), term=max(self.term, 1))
+        return replace(record, replicated=True, has_replica=False, peer=peer, volumes=tuple(volumes))
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
-        """Return the record of a guest that continues or boots here without its peer. For `inherit` see started().
-
-        For a managed guest this is an operator's override, whose term etcd does not have.
+        """Return the record of a guest that continues or boots here without the consent of its peer or of etcd. For
+        `inherit` see started().
         """
         record = self._next_generation(inherit=inherit, override=True).in_term(term)
-        if self.cluster:
-            forced = ClusterRecord(record.term, self.cluster.host, None, Cause.FORCED)
-            record = replace(record, cluster=StoredRecord(self.cluster.host, forced))
-        domain = self.domain if self.owner is Side.LOCAL else ""  # a secondary's record names the peer's domain
         return replace(
-            record, secondary=None, peer=None, domain=domain, volumes=self._relabel(TRACKED, VolumeContent.GUEST)
+            record._with_term_record(TermRecord(record.term, self.host, None, Cause.FORCED)),
+            has_replica=False,
+            replicated=False,
+            peer=None,
+            domain=self.domain if self.copy is Copy.CURRENT else "",  # a secondary's record names the peer's domain
+            volumes=self._relabel(TRACKED, VolumeContent.GUEST),
         )
 
     def with_unrelated_history(self) -> Ownership:
@@ -230,7 +261,7 @@ class Ownership:
 
     def superseded(self) -> Ownership:
         """Return the record of a guest that has failed over to the peer."""
-        return replace(self, owner=Side.PEER, secondary=Side.PEER, promoted=False, domain="", handed_over=0)
+        return replace(self.outdated(), has_replica=False, replicated=True, promoted=False, domain="", handed_over=0)
 
     # ------------------------------------------------------------ as the secondary
 
@@ -238,9 +269,10 @@ class Ownership:
         """Return the record from the moment at which the secondary may write the source's data to these volumes."""
         record = replace(self, volumes=self._relabel(TRACKED, VolumeContent.UNKNOWN)).with_volumes(volumes)
         return replace(
-            record,
-            owner=Side.PEER,
-            secondary=Side.LOCAL,
+            record._with_roles(peer, self.host),
+            copy=Copy.STALE,
+            has_replica=True,
+            replicated=False,
             generations=source.generations,
             since=0.0,
             domain=source.domain,
@@ -255,19 +287,53 @@ class Ownership:
         the volumes have all its writes.
         """
         volumes = self._relabel(REPLICAS, VolumeContent.FINAL) if final else self.volumes
-        return replace(self, secondary=None if self.secondary is Side.LOCAL else self.secondary, volumes=volumes)
+        return replace(self, has_replica=False, volumes=volumes)
 
-    def failed_over(self, term: int, *, override: bool = False, complete: bool = True) -> Ownership:
-        """Return the record of a guest that continues here from its replica, whose disks are synced. `override`: an
-        operator has forced it. Unless the copy is `complete` (see FailoverRecord), the old host's is not its ancestor.
+    # ------------------------------------------------------------ requesting a term
+
+    def with_intent(self, term: int) -> Ownership:
+        """Return the owner's record from the moment at which it may request `term` from etcd. Raises OwnershipError
+        unless that is the next term.
         """
-        record = self._next_generation(inherit=complete, override=override)
-        volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
-        failover = self.failover
-        if failover and not (self.promoted and self.term == term):  # otherwise this is a retry
-            failover = replace(failover, generations=self.generations)
-        record = replace(record, term=max(term, self.term), promoted=True, failover=failover)
-        return replace(record, secondary=None, domain="", volumes=volumes)
+        if self.arbiter is not ArbiterKind.CLUSTER or not self.is_owner or term != self.term + 1:
+            raise self._not_in_role("owner", term - 1)
+        return replace(self, intent=term)
+
+    def claimed(
+        self,
+        term: int,
+        epoch: int,
+        boot_id: str = "",
+        *,
+        complete: bool = True,
+        proof: str = "",
+        handover: bool = False,
+    ) -> Ownership:
+        """Return the record of the standby of `term` that has stopped acknowledging, and has `epoch` on its volumes.
+        For the other arguments see FailoverRecord. Raises OwnershipError unless this host is that standby.
+
+        In a pair, the claim needs a `proof` instead. The replica is then all that is left of the guest, even if the
+        record was lost during the session, or is shared with the primary.
+        """
+        if self.arbiter is ArbiterKind.PAIR:
+            valid = proof != "" and self.term <= term
+        else:
+            valid = self.is_standby and self.term == term and self.copy is not Copy.UNKNOWN
+        if not valid:
+            raise self._not_in_role("standby", term)
+        failover = FailoverRecord(
+            self.uuid,
+            self.display_name,
+            self._peer_address,
+            term + 1,
+            epoch,
+            FailoverPhase.FEEDING if proof else FailoverPhase.FENCING,
+            boot_id,
+            proof,
+            handover=handover,
+            complete=complete,
+        )
+        return replace(self.outdated().in_term(term), standby=self.host, failover=failover, intent=term + 1)
 
     def promotion_cancelled(self) -> Ownership:
         """Return the record of a failover whose guest is never to start from the replica. Raises OwnershipError if the
@@ -280,99 +346,135 @@ class Ownership:
             )
         return replace(self, failover=replace(self.failover, phase=FailoverPhase.CANCELLED))
 
-    def relinquished(self) -> Ownership:
-        """Return the record without a failover whose guest never_ran. The volumes are a replica again, which the former
-        owner may overwrite.
-        """
-        assert self.failover is not None, "the guest never ran"
-        volumes = self._relabel((VolumeContent.GUEST,), VolumeContent.REPLICA)
-        record = replace(self, owner=Side.PEER, promoted=False, failover=None, since=0.0, domain="")
-        return replace(record, generations=self.failover.generations, volumes=volumes)
+    def claim_record(self) -> TermRecord:
+        """Return the term that this host's claim begins if it wins."""
+        cause = Cause.SWITCHOVER if self.failover and self.failover.handover else Cause.FAILOVER
+        return TermRecord(self.term + 1, self.host, None, cause, previous=self.owner)
 
-    # ------------------------------------------------------------ in a cluster
+    def relinquish_record(self) -> TermRecord:
+        """Return the term that gives a guest that never_ran back to its former owner."""
+        return self.term_record.next(self.previous or UNKNOWN_HOST, None, Cause.RELINQUISH)
 
-    def adopted(self, host: HostId, record: ClusterRecord, peer: PeerAddress | None) -> Ownership:
-        """Return the record once this `host` has adopted `record`, in any role. Idempotent. `peer`: the standby if this
-        host is the owner, otherwise the owner. Raises OwnershipError for an obsolete record.
+    def override_record(self) -> TermRecord:
+        """Return the term in which an operator makes this host the owner."""
+        return TermRecord(self.term + OVERRIDE_TERM_STEP, self.host, None, Cause.FORCED)
+
+    # ------------------------------------------------------------ adopting a term
+
+    def adopted(self, record: TermRecord) -> Ownership:
+        """Return the record once this host has adopted its arbiter's `record`, in any role. Idempotent. Raises
+        OwnershipError for an obsolete one.
 
         Naming this host as the owner does not make its copy bootable. That copy must also be known to be current.
         """
-        stored = self.cluster
-        if stored and (stored.host, stored.record) == (host, record):
-            return replace(self, peer=peer or self.peer)
-        if stored and record.term <= stored.record.term:
-            raise OwnershipError(
-                f"Term {record.term} of {self.display_name} is not adopted, because this host is already in term "
-                f"{stored.record.term}. If etcd was restored, run `checkpointd cluster rebuild`."
-            )
-        new = self._as_owner(record) if record.owner == host else self._as_other_host(record)
-        return replace(new, term=record.term, peer=peer, cluster=StoredRecord(host, record))
+        if record == self.term_record:
+            return self
+        self._require_later(record)
+        # A pair consists of the same hosts in every term.
+        return self._adopted(self.host, record, self.peer if self.arbiter is ArbiterKind.PAIR else None)
 
-    def _as_owner(self, record: ClusterRecord) -> Ownership:
-        stored, override = self.cluster, record.cause is Cause.FORCED
-        if stored is None and self.owner is Side.LOCAL and self.secondary is Side.PEER:
+    def adopted_in_cluster(self, host: HostId, record: TermRecord, peer: PeerAddress | None) -> Ownership:
+        """Like adopted(), for the agent of this `host`, which also adds the guest to the cluster. `peer`: the standby
+        if this host is the owner, otherwise the owner.
+        """
+        if self.arbiter is ArbiterKind.CLUSTER:
+            if (self.host, self.term_record) == (host, record):
+                return replace(self, peer=peer or self.peer)
+            self._require_later(record)
+            return self._adopted(host, record, peer)
+        if record.owner == host and self.copy is Copy.CURRENT and self.replicated:
             raise OwnershipError(
                 f"{self.display_name} is not added to the cluster, because its secondary in a pair may have a replica. "
                 "Stop its primary while that secondary is running, or run `checkpointd standalone --force`."
             )
-        if stored and stored.has_claim and self.failover and self.owner is not None:
-            failover = replace(self.failover, term=record.term, phase=FailoverPhase.FEEDING, proof="its claim has won")
-            won = replace(self, failover=failover)
-            return won.failed_over(record.term, override=override, complete=failover.complete)
-        if self.owner is Side.LOCAL:  # also by default, if the record was removed
-            current = stored is not None or self.term > 0 or record.cause is Cause.PROTECT
-        else:  # the volumes of a former owner have all writes, unless a session has overwritten them since
-            returned = record.cause in (Cause.RELINQUISH, Cause.FORCED)
-            current = returned and self.owner is Side.PEER and not self.replicas and bool(self.generations)
-        if current:
-            new = self._next_generation(inherit=True, override=override)
-        else:  # a replica still needs `failover --force`, which recovers its journal
-            new = self if self.replicas and self.owner is Side.PEER else self.restored()
-        return replace(new.in_term(record.term), promoted=False, failover=None, secondary=None)
+        return replace(self, arbiter=ArbiterKind.CLUSTER, intent=0)._adopted(host, record, peer)
 
-    def _as_other_host(self, record: ClusterRecord) -> Ownership:
-        # The guest may boot elsewhere from now on, so no replica stays final.
-        volumes = self._relabel(REPLICAS, VolumeContent.REPLICA)
-        new = self.relinquished() if self.never_ran else replace(self, volumes=volumes)
-        # The domain stays in the record, because the guest may be relinquished to this host.
-        return replace(
-            new.in_term(record.term),
-            owner=new.owner and Side.PEER,
-            secondary=None if new.secondary is Side.PEER else new.secondary,
-            promoted=False,
-            failover=None,
-        )
-
-    def with_intent(self, term: int) -> Ownership:
-        """Return the owner's record from the moment at which a compare-and-swap to `term` may be sent. Raises
-        OwnershipError unless that is the next term.
-        """
-        if self.cluster is None or not self.cluster.is_owner or term != self.cluster_term + 1:
-            raise self._not_in_role("owner", term - 1)
-        return replace(self, cluster=replace(self.cluster, intent=term))
-
-    def claimed(self, term: int, epoch: int, boot_id: str = "", *, complete: bool = True) -> Ownership:
-        """Return the record of the standby of `term` that has stopped acknowledging, and has `epoch` on its volumes.
-        `boot_id`, `complete`: see FailoverRecord. Raises OwnershipError unless this host is that standby.
-        """
-        if self.cluster is None or not self.cluster.is_standby or term != self.cluster_term or self.owner is None:
-            raise self._not_in_role("standby", term)
-        address = self.peer.host if self.peer else ""
-        failover = FailoverRecord(
-            self.uuid, self.name, address, term + 1, epoch, FailoverPhase.FENCING, boot_id, complete=complete
-        )
-        return replace(self, failover=failover, cluster=replace(self.cluster, intent=term + 1))
-
-    def unmanaged(self) -> Ownership:
+    def left_cluster(self) -> Ownership:
         """Return the record of a guest that has left the cluster. Idempotent. Raises OwnershipError while a claim or a
         promotion is unresolved, because its compare-and-swap may still be applied.
         """
-        if self.cluster and (self.cluster.has_claim or self.never_ran):
+        if self.arbiter is ArbiterKind.PAIR:
+            return self
+        if self.has_claim or self.never_ran:
             raise OwnershipError(
                 f"{self.display_name} stays in the cluster, because a failover to this host is in progress. Retry when "
                 "`checkpointd status` shows its result."
             )
-        return replace(self, cluster=None)
+        record = replace(self, arbiter=ArbiterKind.PAIR, host=THIS_HOST, previous=None)
+        return record._with_roles(THIS_HOST if self.is_owner else self._peer_address, None)
+
+    def in_term(self, term: int) -> Ownership:
+        """Return the record in `term`, unless it is in that term or a later one. The roles stay: a message from the
+        peer proves that a term is in use, but not that the peer's copy may replace this one.
+        """
+        if term <= self.term:
+            return self
+        return replace(self, term=term, cause=Cause.STANDBY, previous=None, promoted=False, failover=None)
+
+    def _require_later(self, record: TermRecord) -> None:
+        if record.term <= self.term:
+            raise OwnershipError(
+                f"Term {record.term} of {self.display_name} is not adopted, because this host is already in term "
+                f"{self.term}. If etcd was restored, run `checkpointd cluster rebuild`."
+            )
+
+    def _adopted(self, host: HostId, record: TermRecord, peer: PeerAddress | None) -> Ownership:
+        if record.owner != host:
+            new = self._as_other_host()
+        elif self.has_claim and self.failover and self.copy is not Copy.UNKNOWN:
+            new = self._promoted(record, self.failover)
+        else:
+            new = self._as_owner(record)
+        return replace(new._with_term_record(record), host=host, peer=peer, replicated=False)
+
+    def _promoted(self, record: TermRecord, claim: FailoverRecord) -> Ownership:
+        failover = replace(
+            claim,
+            term=record.term,
+            phase=FailoverPhase.FEEDING,
+            proof=claim.proof or "its claim has won",
+            generations=self.generations,
+        )
+        # Unless the copy is complete, the old host's is not its ancestor.
+        new = self._next_generation(inherit=claim.complete, override=record.cause is Cause.FORCED)
+        volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
+        return replace(new, promoted=True, failover=failover, has_replica=False, domain="", volumes=volumes)
+
+    def _as_owner(self, record: TermRecord) -> Ownership:
+        if self.copy is Copy.CURRENT:  # also by default, if the record was removed
+            current = self.term > 0 or record.cause is Cause.PROTECT
+        else:  # the volumes of a former owner have all writes, unless a session has overwritten them since
+            returned = record.cause in (Cause.RELINQUISH, Cause.FORCED)
+            current = returned and self.copy is Copy.STALE and not self.replicas and bool(self.generations)
+        if current:
+            new = self._next_generation(inherit=True, override=record.cause is Cause.FORCED)
+        else:  # a replica still needs `failover --force`, which recovers its journal
+            new = self if self.replicas and self.copy is Copy.STALE else self.restored()
+        return replace(new, promoted=False, failover=None, has_replica=False)
+
+    def _as_other_host(self) -> Ownership:
+        if self.failover and self.never_ran:  # the volumes are a replica again, which the owner may overwrite
+            volumes = self._relabel((VolumeContent.GUEST,), VolumeContent.REPLICA)
+            new = replace(self, generations=self.failover.generations, since=0.0, domain="", volumes=volumes)
+        else:
+            # The guest may boot elsewhere from now on, so no replica stays final. The domain stays in the record,
+            # because the guest may be relinquished to this host.
+            new = replace(self, volumes=self._relabel(REPLICAS, VolumeContent.REPLICA))
+        copy = Copy.UNKNOWN if self.copy is Copy.UNKNOWN else Copy.STALE
+        return replace(new, copy=copy, promoted=False, failover=None)
+
+    def _with_term_record(self, new: TermRecord) -> Ownership:
+        return replace(
+            self, term=new.term, owner=new.owner, standby=new.standby, cause=new.cause, previous=new.previous, intent=0
+        )
+
+    def _with_roles(self, owner: HostId, standby: HostId | None) -> Ownership:
+        """The roles in a pair follow from the sessions and boots on this host. In a cluster, only etcd assigns them."""
+        return replace(self, owner=owner, standby=standby, intent=0) if self.arbiter is ArbiterKind.PAIR else self
+
+    @property
+    def _peer_address(self) -> str:
+        return self.peer.host if self.peer else UNKNOWN_HOST
 
     def _not_in_role(self, role: str, term: int) -> OwnershipError:
         return OwnershipError(
@@ -382,23 +484,36 @@ class Ownership:
 
     # ------------------------------------------------------------ by an operator, or by accident
 
+    def outdated(self) -> Ownership:
+        """Return the record of a copy whose disks must not boot, because another host has the guest."""
+        record = self._with_roles(self._peer_address, None) if self.is_owner else self
+        return replace(record, copy=Copy.STALE)
+
     def discarded(self) -> Ownership:
         """Return the record of a copy that the peer may overwrite, and that must not boot."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.DISCARDED)
-        return replace(self.restored(), owner=Side.PEER, secondary=None, volumes=volumes, conflict=None)
+        record = self.restored()._with_roles(self._peer_address, None)
+        return replace(record, copy=Copy.STALE, has_replica=False, replicated=False, volumes=volumes, conflict=None)
 
     def accepted(self) -> Ownership:
         """Return the record of a stopped guest that may boot from its volumes, whatever they contain."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
         record = replace(self.with_unrelated_history(), domain="", volumes=volumes)
         # In a pair, the peer would object to the boot. It still refuses to be overwritten.
-        return record if self.cluster else replace(record, secondary=None, peer=None)
+        return record if self.arbiter is ArbiterKind.CLUSTER else replace(record, replicated=False, peer=None)
 
     def restored(self) -> Ownership:
         """Return what is still true of a record that may be out of date: anything may have happened since."""
         volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
         return replace(
-            self, owner=None, promoted=False, failover=None, generations=(), since=0.0, domain="", volumes=volumes
+            self,
+            copy=Copy.UNKNOWN,
+            promoted=False,
+            failover=None,
+            generations=(),
+            since=0.0,
+            domain="",
+            volumes=volumes,
         )
 
     def with_volumes(self, volumes: Iterable[VolumeRecord]) -> Ownership:
@@ -421,7 +536,8 @@ class Ownership:
         if len(generations) > GENERATIONS_MAX:
             dropped = 1 if generations[0] == origin_of(generations) else 0
             generations = generations[:dropped] + generations[dropped + 1 :]
-        return replace(self, owner=Side.LOCAL, generations=generations, since=time.time(), handed_over=0)
+        record = self if self.is_owner else self._with_roles(self.host, None)
+        return replace(record, copy=Copy.CURRENT, generations=generations, since=time.time(), handed_over=0)
 
     def _relabel(self, old: tuple[VolumeContent, ...], new: VolumeContent) -> tuple[VolumeRecord, ...]:
         return tuple(replace(volume, content=new) if volume.content in old else volume for volume in self.volumes)

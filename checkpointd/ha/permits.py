@@ -12,9 +12,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.cluster_record import ClusterRecord, HostId
-from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
+from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import failpoints
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import make_private_directory
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def is_permitted(records: OwnershipStore, run_dir: Path, record: Ownership) -> bool:
-    """Return whether the guest of `record` is managed, and has a valid permit."""
+    """Return whether the guest of `record` is in a cluster, and has a valid permit."""
     try:
         return _may_have_permit(record) and int(_path(records, run_dir, record.uuid).read_bytes()) <= record.term
     except (OSError, ValueError):
@@ -31,15 +32,15 @@ def is_permitted(records: OwnershipStore, run_dir: Path, record: Ownership) -> b
 
 
 def adopt(
-    records: OwnershipStore, run_dir: Path, uuid: str, host: HostId, record: ClusterRecord, peer: PeerAddress | None
+    records: OwnershipStore, run_dir: Path, uuid: str, host: HostId, record: TermRecord, peer: PeerAddress | None
 ) -> Ownership:
-    """Store Ownership.adopted(), with the permit that follows from it. Raises OwnershipError and StateError."""
-    return update(records, run_dir, uuid, lambda old: old.adopted(host, record, peer))
+    """Store Ownership.adopted_in_cluster(), with the resulting permit. Raises OwnershipError and StateError."""
+    return update(records, run_dir, uuid, lambda old: old.adopted_in_cluster(host, record, peer))
 
 
 def unmanage(records: OwnershipStore, run_dir: Path, uuid: str) -> Ownership:
-    """Store Ownership.unmanaged(), and withdraw the permit. Raises OwnershipError and StateError."""
-    return update(records, run_dir, uuid, Ownership.unmanaged)
+    """Store Ownership.left_cluster(), and withdraw the permit. Raises OwnershipError and StateError."""
+    return update(records, run_dir, uuid, Ownership.left_cluster)
 
 
 def update(records: OwnershipStore, run_dir: Path, uuid: str, change: Callable[[Ownership], Ownership]) -> Ownership:
@@ -49,12 +50,12 @@ def update(records: OwnershipStore, run_dir: Path, uuid: str, change: Callable[[
     def changed(old: Ownership) -> Ownership:
         # The permit is changed first, and under the record's lock. A new one is not valid until the record is stored.
         new = change(old)
-        if old.cluster is None and new.cluster is None:
+        if old.arbiter is ArbiterKind.PAIR and new.arbiter is ArbiterKind.PAIR:
             return new
         try:
             if not _may_have_permit(new):
                 path.unlink(missing_ok=True)
-            elif new.cluster_term != old.cluster_term and not is_permitted(records, run_dir, old):
+            elif new.is_past(old.arbiter, old.term) and not is_permitted(records, run_dir, old):
                 make_private_directory(path.parent)
                 path.write_text(f"{new.term}\n", encoding="ascii")
         except OSError as error:
@@ -68,7 +69,7 @@ def update(records: OwnershipStore, run_dir: Path, uuid: str, change: Callable[[
 
 
 def _may_have_permit(record: Ownership) -> bool:
-    owns = record.cluster is not None and record.cluster.is_owner and record.owner is not None
+    owns = record.arbiter is ArbiterKind.CLUSTER and record.is_owner and record.copy is not Copy.UNKNOWN
     return owns and not record.is_promotion_cancelled
 
 

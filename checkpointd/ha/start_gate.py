@@ -20,9 +20,9 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import INTACT, ContentReport, Extents, Integrity, Reading
 from checkpointd.ha import permits, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import FailoverPhase, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
-from checkpointd.util.domain_info import DomainInfo, identity_of
+from checkpointd.util.domain_info import ArbiterKind, DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
 from checkpointd.util.problem import Problem
 
@@ -66,15 +66,15 @@ def admit(
 
     `domain`: its identity_of(). `incoming`: see arbiter.Start. `exclusive`: refuse a volume that is in use.
     `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
-    grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a managed guest
-    is refused.
+    grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a guest of a
+    cluster is refused.
 
     Raises OwnershipError, VolumeError or StateError, and then no valid record of this guest has changed.
     """
     record = records.load(uuid)
     if _is_lost(record, disks):
         record = records.update(uuid, lambda old: lost_record(old, name, probe_paths(disks)))
-    if record.owner is not None and not (record.term or record.volumes or disks):
+    if record.copy is not Copy.UNKNOWN and not (record.term or record.volumes or disks):
         return  # never protected, and without disks: there is nothing to decide or to store
     # In a failover the secondary has just verified the volumes against its journal.
     found = [
@@ -110,7 +110,7 @@ def admit(
         # The peer has no replica. After a boot, an interrupted failover must not be resumed on these volumes.
         return replace(
             new,
-            secondary=None,
+            replicated=False,
             failover=new.failover and replace(new.failover, phase=FailoverPhase.FINISHED, booted=True),
         )
 
@@ -121,7 +121,7 @@ def admit(
 
 def _is_lost(record: Ownership, disks: Mapping[str, Path]) -> bool:
     """Return whether this host has had a record of the guest, and does not have the current one."""
-    if record.owner is None:
+    if record.copy is Copy.UNKNOWN:
         return True
     return not (record.term or record.volumes) and record.uuid in map(volumes.label_of, disks.values())
 
@@ -151,7 +151,7 @@ def _check_locally(
 ) -> Problem | None:
     refusal = start_rules.may_start(record, start, None)
     # The domain of a failover needs no permit: its record proves that no other host can run the guest.
-    if refusal or record.cluster is None or start.incoming:
+    if refusal or record.arbiter is ArbiterKind.PAIR or start.incoming:
         return refusal
     return None if run_dir and permits.is_permitted(records, run_dir, record) else start_rules.no_permit(record)
 
@@ -233,7 +233,7 @@ def query_peer(
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
         with one_shot_client.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
             request = StartRequest(
-                record.uuid, record.generations, domain, discarded, record.cluster_term, {} if paths else None
+                record.uuid, record.generations, domain, discarded, record.arbiter, record.term, {} if paths else None
             )
             reply = connection.request(request, StartReply, REPLY_TIMEOUT)
             for _ in range(CONTENT_ROUNDS):
@@ -356,7 +356,11 @@ def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) ->
     """
 
     def without(other: Ownership) -> Ownership:
-        if refusal := start_rules.no_permit(other) if other.cluster else check(records, other, StartAttempt("")):
+        if (
+            refusal := start_rules.no_permit(other)
+            if other.arbiter is ArbiterKind.CLUSTER
+            else check(records, other, StartAttempt(""))
+        ):
             raise VolumeError(
                 f"{probe.path} belongs to the guest with the UUID {other.uuid}. (If that is the same guest, its "
                 f"configuration needs `uuid`.) {refusal}"

@@ -14,7 +14,8 @@ from typing import Final
 
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha.containment import Comparison, Reason, Verdict, VolumeProbe
-from checkpointd.ha.ownership import TRACKED, Ownership, Side
+from checkpointd.ha.ownership import TRACKED, Copy, Ownership
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 
@@ -73,39 +74,30 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
     """
     guest = shlex.quote(record.display_name)
     force = f"`checkpointd standalone {guest} --force`"
-    failover = record.failover is not None and record.failover.is_of(record)
-    if refusal := _cluster_refusal(record, start, failover=failover):
-        return refusal
-    if start.incoming and start.volumes and not failover:
+    in_cluster = record.arbiter is ArbiterKind.CLUSTER
+    promoting = record.failover is not None and record.failover.is_of(record) and not record.is_promotion_cancelled
+    # A guest of a pair that has no disks leaves nothing behind, so it may start on any host.
+    owner_only = in_cluster or bool(record.volumes or start.volumes)
+    is_current = record.is_owner and record.copy is Copy.CURRENT
+    if start.incoming and not promoting and (in_cluster or start.volumes):
         return Problem(
             RefusalCode.MIGRATION,
-            f"Neither `xl migrate` nor a recording transfers the disks of {guest}, so the guest is not started.",
+            f"Neither `xl migrate` nor a recording transfers the disks or the ownership of {guest}, so the guest is "
+            "not started.",
             f"To move it, protect it to this host, and run `checkpointd switchover {guest}` on its host.",
         )
-    if record.owner is None:
-        return Problem(
-            RefusalCode.RESTORED,
-            f"The ownership record of {guest} was lost, restored or copied, so another host may have newer data. The "
-            "guest is not started.",
-            f"Check `checkpointd status` on its other host. To start it here, run {force}.",
-        )
-    if record.secondary is Side.LOCAL:
+    if record.copy is Copy.UNKNOWN or record.has_replica or record.has_claim or (owner_only and not is_current):
+        return _not_current(record)
+    # In a pair, a boot ends a promotion that has failed. In a cluster, the agent decides between that and a relinquish.
+    if record.is_promotion_cancelled or (in_cluster and record.never_ran and not start.incoming):
         return Problem(
             RefusalCode.REPLICA,
-            f"This host is the secondary of {guest}, so the guest is not started.",
-            f"If its primary is lost, run `checkpointd failover {guest} --force`.",
-        )
-    if record.owner is Side.PEER and (record.volumes or start.volumes):
-        override = f"`checkpointd failover {guest} --force`" if record.replicas else force
-        return Problem(
-            RefusalCode.NOT_OWNER,
-            f"{record.peer.host if record.peer else 'Another host'} owns {guest}, so the disks here may be stale. The "
-            "guest is not started.",
-            f"Start it on its owner, or run {override} to start it from the disks here.",
+            f"A failover of {guest} to this host is in progress, so the guest is not started from its disks.",
+            "Check `checkpointd status`.",
         )
     if refusal := _volume_refusal(record, start):
         return refusal
-    if peer is None or (peer.code in INCONCLUSIVE and record.secondary is None):
+    if peer is None or (peer.code in INCONCLUSIVE and not record.replicated):
         return None
     if peer.code == RefusalCode.PEER_UNREACHABLE:
         return Problem(
@@ -115,6 +107,37 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
         )
     where = record.peer.host if record.peer else "its secondary"
     return Problem(peer.code, f"{guest} is not started, because of its copy on {where}. {peer.message}", peer.hint)
+
+
+def _not_current(record: Ownership) -> Problem:
+    """Describe why this host's copy is not the one to start."""
+    guest = shlex.quote(record.display_name)
+    standalone, failover = f"`checkpointd standalone {guest} --force`", f"`checkpointd failover {guest} --force`"
+    if record.arbiter is ArbiterKind.CLUSTER and not record.is_owner:
+        return Problem(
+            RefusalCode.NOT_OWNER,
+            f"Another host of the cluster owns {guest}. The guest is not started.",
+            f"Run `checkpointd start {guest}` to start it there, or `checkpointd switchover {guest}` to move it.",
+        )
+    if record.copy is Copy.UNKNOWN:
+        return Problem(
+            RefusalCode.RESTORED,
+            f"The ownership record of {guest} was lost, restored or copied, so another host may have newer data. The "
+            "guest is not started.",
+            f"Check `checkpointd status` on its other host. To start it here, run {standalone}.",
+        )
+    if record.has_replica or record.has_claim:
+        return Problem(
+            RefusalCode.REPLICA,
+            f"This host is the secondary of {guest}, so the guest is not started.",
+            f"If its primary is lost, run {failover}.",
+        )
+    return Problem(
+        RefusalCode.NOT_OWNER,
+        f"{record.peer.host if record.peer else 'Another host'} owns {guest}, so the disks here may be stale. The "
+        "guest is not started.",
+        f"Start it on its owner, or run {failover if record.replicas else standalone} to start it from the disks here.",
+    )
 
 
 def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
@@ -141,34 +164,8 @@ def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
     return None
 
 
-def _cluster_refusal(record: Ownership, start: StartAttempt, *, failover: bool) -> Problem | None:
-    """Apply the rules for a managed guest, with or without disks. The start gate also checks its permit."""
-    if record.cluster is None:
-        return None
-    guest = shlex.quote(record.display_name)
-    if not record.cluster.is_owner:
-        return Problem(
-            RefusalCode.NOT_OWNER,
-            f"Another host of the cluster owns {guest}. The guest is not started.",
-            f"Run `checkpointd start {guest}` to start it there, or `checkpointd switchover {guest}` to move it.",
-        )
-    if start.incoming and (not failover or record.is_promotion_cancelled):
-        return Problem(
-            RefusalCode.MIGRATION,
-            f"{guest} belongs to the cluster, so it is not started by `xl migrate` or from a recording.",
-            f"To move it, run `checkpointd switchover {guest}`.",
-        )
-    if record.never_ran and not start.incoming:
-        return Problem(
-            RefusalCode.REPLICA,
-            f"A failover of {guest} to this host is in progress, so the guest is not started from its disks.",
-            "Check `checkpointd status`.",
-        )
-    return None
-
-
 def no_permit(record: Ownership) -> Problem:
-    """Return the refusal for a managed guest without a permit (permits.py)."""
+    """Return the refusal for a guest of a cluster without a permit (permits.py)."""
     guest = shlex.quote(record.display_name)
     return Problem(
         RefusalCode.NO_PERMIT,
@@ -180,37 +177,46 @@ def no_permit(record: Ownership) -> Problem:
 
 def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
     """Return whether may_start() needs the peer's objection. It does not for a further device of a running domain."""
-    running = record.owner is Side.LOCAL and start.domain != "" and start.domain == record.domain
+    running = record.copy is Copy.CURRENT and start.domain != "" and start.domain == record.domain
     return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
 
 
-def objection(record: Ownership, disks: Comparison, *, running: bool, replica: bool, term: int = 0) -> Problem | None:
+def objection(
+    record: Ownership,
+    disks: Comparison,
+    *,
+    running: bool,
+    replica: bool,
+    arbiter: ArbiterKind = ArbiterKind.PAIR,
+    term: int = 0,
+) -> Problem | None:
     """Return why the peer must not start the guest; None: it may. `record`: this host's.
 
     `disks`: whether the peer's disks contain this host's. `running`: the guest runs on this host. `replica`: this host
-    has or is receiving a replica of its memory. `term`: the peer's cluster_term. The text is for the peer's operator.
+    has or is receiving a replica of its memory. `arbiter`, `term`: the peer's. The text is for the peer's operator.
     """
     guest = shlex.quote(record.display_name)
-    if term and record.cluster and record.owner is not None:
+    in_cluster = arbiter is ArbiterKind.CLUSTER
+    if in_cluster and record.arbiter is arbiter and record.copy is not Copy.UNKNOWN:
         # A stale domain here, or a replica of an earlier term, can never run.
         hint = "Check `checkpointd status`."
         if record.term > term:
             return Problem(RefusalCode.LATER_TERM, f"The guest is in term {record.term} there, not in {term}.", hint)
-        if record.term == term and (replica or record.cluster.has_claim):
+        if record.term == term and (replica or record.has_claim):
             return Problem(RefusalCode.REPLICA, "The standby has a replica, and may fail over to it.", hint)
     elif running:
         return Problem(RefusalCode.RUNNING, "The guest runs on the peer.", "Protect it from that host.")
-    elif replica:
+    elif replica or record.has_claim:
         return Problem(
             RefusalCode.REPLICA,
             "The peer has a replica of the running guest, and may fail over to it.",
             f"On the peer, run `checkpointd failover {guest} --force` to resume the guest, or `checkpointd discard "
             f"{guest}` to drop the replica.",
         )
-    elif term:
+    elif in_cluster:
         return Problem(RefusalCode.PEER_UNREACHABLE, "The standby has no current record of the guest.")
     # In a cluster, etcd is the evidence that no other host has run the guest. It has none about the owner's volumes.
-    if disks.reason is None or (term and disks.reason not in (Reason.WRITES_MISSING, Reason.NOT_COMPARED)):
+    if disks.reason is None or (in_cluster and disks.reason not in (Reason.WRITES_MISSING, Reason.NOT_COMPARED)):
         return None
     text = f"The secondary's copy ({disks.path}) {disks.reason.text}."
     force = f"If the disks here are the current ones, run `checkpointd standalone {guest} --force`."
@@ -231,10 +237,10 @@ def objection(record: Ownership, disks: Comparison, *, running: bool, replica: b
             return Problem(RefusalCode.PEER_UNVERIFIED, text, force)
 
 
-def unreadable_record(guest: str, *, term: int) -> Problem:
+def unreadable_record(guest: str, arbiter: ArbiterKind) -> Problem:
     """Return the objection() of a host that cannot read its record."""
     return Problem(
-        RefusalCode.PEER_UNREACHABLE if term else RefusalCode.PEER_UNKNOWN,
+        RefusalCode.PEER_UNREACHABLE if arbiter is ArbiterKind.CLUSTER else RefusalCode.PEER_UNKNOWN,
         "The secondary cannot read its ownership record, so it may have run the guest.",
         f"See its log. If the disks here are the current ones, run `checkpointd standalone {guest} --force`.",
     )

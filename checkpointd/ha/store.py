@@ -23,10 +23,11 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.devices.block.statx import file_id
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.util import codec
 from checkpointd.util.atomic import REAL, FileSystem, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import lock_failed
 from checkpointd.util.high_water import HighWaterMark
@@ -92,7 +93,7 @@ class OwnershipStore:
             finally:
                 self._files.close(fd)
         except FileNotFoundError:
-            return Ownership(_canonical(uuid), owner=None if updates else Side.LOCAL)
+            return Ownership(_canonical(uuid), copy=Copy.UNKNOWN if updates else Copy.CURRENT)
         except OSError as error:
             raise StateError(
                 f"{path} cannot be read: {error.strerror}. Check its permissions and its file system."
@@ -128,7 +129,7 @@ class OwnershipStore:
                 old = self.load(uuid)
                 new = change(old)
                 # The terms of a cluster are unrelated to those that this host has seen in a pair.
-                first_term = 0 if new.cluster and not old.cluster else old.term
+                first_term = 0 if (old.arbiter, new.arbiter) == (ArbiterKind.PAIR, ArbiterKind.CLUSTER) else old.term
                 if not (first_term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
                     raise StateError(
                         f"Cannot change {path} from term {old.term}, epoch {old.next_epoch} to term {new.term}, epoch "
@@ -160,7 +161,7 @@ class OwnershipStore:
             try:
                 self.load(uuid)
             except DamagedRecordError:
-                self._put(path, Ownership(_canonical(uuid), owner=None))
+                self._put(path, Ownership(_canonical(uuid), copy=Copy.UNKNOWN))
 
     def _put(self, path: Path, record: Ownership) -> None:
         # At least the time, so that the count also grows after the lock file was lost.

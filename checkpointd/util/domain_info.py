@@ -38,6 +38,13 @@ _Settings: TypeAlias = Annotated[
 ]
 
 
+class ArbiterKind(StrEnum):
+    """What decides the terms of a guest (ha/term.py). The terms of different arbiters are unrelated."""
+
+    PAIR = "pair"  # its two daemons, by a fence or a handover
+    CLUSTER = "cluster"  # the agents, by a compare-and-swap in etcd
+
+
 class DomainState(StrEnum):
     """A guest's domain on one host. A secondary's warm domain does not count."""
 

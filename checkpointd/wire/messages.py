@@ -32,6 +32,7 @@ from checkpointd.util.codec import (
 from checkpointd.util.domain_info import (
     DISKS_MAX,
     GENERATIONS_MAX,
+    ArbiterKind,
     DiskSizes,
     DomainInfo,
     DomainName,
@@ -170,7 +171,7 @@ class Hello:
     first_epoch: Positive  # the first epoch that this session will send
     resume: bool  # the secondary has already accepted this session
     generations: _Generations = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
-    managed: bool = False  # the guest belongs to a cluster, and `term` is that of a record in etcd
+    arbiter: ArbiterKind = ArbiterKind.PAIR  # which has decided `term`
     colo: bool = False  # the primary has --mode colo
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
@@ -301,7 +302,8 @@ class StartRequest:
     generations: _Generations  # of the sender's copy
     domain: _DomainIdentity = ""  # identity_of() that copy's domain; "": it does not run
     discarded: bool = False  # an operator has discarded that copy, which resolves a split brain
-    cluster_term: Count = 0  # the sender's term in the cluster; 0: the guest is in a pair
+    arbiter: ArbiterKind = ArbiterKind.PAIR  # which has decided `adopted_term`
+    adopted_term: Count = 0  # the sender's
     # What the sender has read at StartReply.extents; empty in the first request. None: the guest has no disks.
     content: _Content | None = None
 

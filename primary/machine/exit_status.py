@@ -61,4 +61,4 @@ class ExitStatus:
             return record.in_term(self.later_term or 0)
         if self.later_term is not None:
             return record.standalone(self.later_term, inherit=True)
-        return replace(record, secondary=None)
+        return replace(record, replicated=False)

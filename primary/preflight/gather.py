@@ -38,7 +38,7 @@ from checkpointd.primary import main
 from checkpointd.primary.preflight.client import TIMEOUT, query_secondary
 from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
 from checkpointd.util import codec
-from checkpointd.util.domain_info import identity_of
+from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
@@ -67,7 +67,7 @@ def _standby(options: PrimaryOptions, uuid: str) -> PeerAddress | None:
     """Return the standby that the cluster has chosen for a guest of this host. Raises StateError."""
     for records in OwnershipStore.all_in(options.state_dir):
         record = records.load(uuid)
-        if record.cluster and record.cluster.is_owner and record.cluster.record.standby:
+        if record.arbiter is ArbiterKind.CLUSTER and record.is_owner and record.standby:
             return record.peer
     return None
 

@@ -1,4 +1,4 @@
-"""Stores the claim of a cluster's standby, and an operator's override of it (ha/cluster_record.py)."""
+"""Stores the claim of a cluster's standby, and an operator's override of it (ha/term.py)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.ha import permits
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership
+from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
@@ -44,11 +43,7 @@ def store_override(records: OwnershipStore, run_dir: Path, uuid: str, term: int)
     """Make this host the owner without etcd, unless its claim in `term` has been resolved meanwhile. Blocks."""
 
     def forced(record: Ownership) -> Ownership:
-        stored = record.cluster
-        if stored is None or not stored.has_claim or stored.record.term != term:
-            return record
-        override = ClusterRecord(term + OVERRIDE_TERM_STEP, stored.host, None, Cause.FORCED)
-        return record.adopted(stored.host, override, None)
+        return record.adopted(record.override_record()) if record.has_claim and record.term == term else record
 
     try:
         permits.update(records, run_dir, uuid, forced)

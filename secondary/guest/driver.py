@@ -20,7 +20,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import aged
 from checkpointd.ha.fencing.base import FenceResult, NoFence
-from checkpointd.ha.ownership import FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverRecord, Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher
@@ -52,7 +52,7 @@ from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.replica.digests import DigestSender
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
 from checkpointd.util.errors import FenceError, OwnershipError, StateError, VolumeError
 from checkpointd.util.jobs import JobThread, ignore_result
 from checkpointd.util.problem import Problem
@@ -91,7 +91,9 @@ class GuestDriver:
         """`unfinished` and `last`: the interrupted failover and the last state change of an earlier process."""
         timeouts, clock = context.timeouts, context.clock
         self.uuid = uuid = record.uuid
-        self.managed = managed = record.cluster is not None  # a guest that joins or leaves a cluster gets a new driver
+        self.managed = managed = (
+            record.arbiter is ArbiterKind.CLUSTER
+        )  # a guest that joins or leaves a cluster gets a new driver
         policy = FailoverPolicy(context.engine_restart_ns, min(timeouts.fence_ns, LATE_FENCE_NS))
         self.machine = ClusterMachine(policy, record) if managed else SecondaryMachine(policy, record, unfinished)
         self.trace = EventTrace()
@@ -571,7 +573,7 @@ class GuestDriver:
             case ev.RequireOverride(attempt, _, defects):
                 since_ns = max(self._last_contact_ns(), self._defect_since_ns if defects else 0)
                 self._fence(attempt, since_ns, override_only=True)
-            case ev.StoreTerm(owner=Side.LOCAL):
+            case ev.StoreTerm(copy=Copy.CURRENT):
                 # The owner's volumes must have every acked write, even if this process dies right after storing it.
                 self._flush_disks(partial(self._store_term, step), secondary_vm=step.secondary_vm)
             case ev.StoreTerm():

@@ -11,7 +11,7 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.failover_log import PROOF_KEPT, FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, FenceTarget, HostProbe, NoFence
 from checkpointd.ha.fencing.factory import host_fence, no_fence
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
@@ -179,41 +179,35 @@ class Fencer:
 
     def store_term(self, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
         def updated(record: Ownership) -> Ownership:
-            if step.owner is Side.LOCAL and record.term >= step.term and record.has_booted_since(step.term):
+            if step.copy is Copy.CURRENT and record.term >= step.term and record.has_booted_since(step.term):
                 return record  # this is a retry, and the record of that boot must prevent the start of the replica
             record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
-            if step.handover is not None:
-                phase, proof = FailoverPhase.FEEDING, "its primary has handed it over"
-                failover = (
-                    record.failover
-                    if record.never_ran
-                    else FailoverRecord(
-                        self._uuid,
-                        self._name,
-                        self._address,
-                        step.term,
-                        step.handover,
-                        phase,
-                        boot_id(),
-                        proof,
-                        handover=True,
-                    )
-                )
-                record = replace(record, failover=failover)
             # A primary's term does not change ownership. That waits until its session may overwrite the volumes.
-            if step.owner is Side.PEER:
+            if step.copy is Copy.STALE or (record.promoted and record.term == step.term):
                 return record.in_term(step.term)
-            return record.failed_over(step.term, complete=step.complete)
+            epoch, proof = (record.failover.epoch, record.failover.proof) if record.failover else (0, "")
+            if step.handover is not None:
+                epoch, proof = step.handover, "its primary has handed it over"
+            claim = record.claimed(
+                step.term - 1,
+                epoch,
+                boot_id(),
+                complete=step.complete,
+                proof=proof or "it was fenced",
+                handover=step.handover is not None,
+            )
+            return claim.adopted(claim.claim_record())
 
         try:
             if step.handover is not None:
                 failpoints.point("secondary.before-handover-term")
+                self._records.sync()  # an unsynced term would be relinquished, which is final
             self._records.update(self._uuid, updated)
-            if step.owner is Side.LOCAL:
+            if step.copy is Copy.CURRENT:
                 failpoints.point("secondary.after-term")
         except CheckpointdError as error:
             return ev.TermFailed(str(error), self._clock())
-        return ev.TermStored(step.term, step.owner)
+        return ev.TermStored(step.term, step.copy)
 
     def store_conflict(self, name: str, conflict: Problem | None) -> None:
         """Store or clear the split brain of the guest `name`. Errors are logged."""

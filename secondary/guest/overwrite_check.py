@@ -18,12 +18,12 @@ from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDE
 from checkpointd.devices.block.volume import set_label
 from checkpointd.ha import containment, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
-from checkpointd.ha.ownership import REPLICAS, TRACKED, Lineage, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import REPLICAS, TRACKED, Copy, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.store import scan_journal
-from checkpointd.util.domain_info import identity_of
+from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 from checkpointd.wire.messages import Hello
 
@@ -60,7 +60,7 @@ class OverwriteCheck:
             record = self._records.load(self._uuid)
         except StateError:
             return [_UNNAMED]
-        follows = record.owner is Side.PEER and record.generations  # then other volumes are not part of the guest
+        follows = record.copy is Copy.STALE and record.generations  # then other volumes are not part of the guest
         listed = [each for each in record.volumes if each.content in TRACKED or not follows]
         if not listed and not record.generations:
             return [_UNNAMED]
@@ -117,7 +117,7 @@ class OverwriteCheck:
         because it merely makes the start gate stricter than necessary.
         """
         try:
-            if final or self._records.load(self._uuid).secondary is Side.LOCAL:
+            if final or self._records.load(self._uuid).has_replica:
                 self._records.update(self._uuid, lambda record: record.without_replica(final=final))
         except StateError as error:
             log.error(
@@ -170,15 +170,17 @@ class OverwriteCheck:
         content: Mapping[str, ContentReport],
     ) -> Ownership:
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info))
-        if record.cluster_term != (hello.term if hello.managed else 0):
+        if record.is_past(hello.arbiter, hello.term):
             raise StateError(f"The ownership of {info.name} has changed since the session began. Nothing is written.")
-        if record.owner is Side.LOCAL and record.domain == source.domain:
+        if record.copy is Copy.CURRENT and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
         # Again under the record's lock: the guest may have booted here meanwhile.
         self._require(record, volumes, containment.compare(record, volumes, source, content))
         replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
         return replace(
-            record.standing_by(address, source, replicas), name=info.name, colo=hello.colo and not hello.managed
+            record.standing_by(address, source, replicas),
+            name=info.name,
+            colo=hello.colo and hello.arbiter is ArbiterKind.PAIR,
         )
 
     def _record_volumes(self, volumes: Sequence[VolumeProbe]) -> None:
@@ -194,7 +196,7 @@ class OverwriteCheck:
                 for each in unknown
                 if each.identity
             )
-            return replace(record.with_volumes(found), owner=Side.PEER if record.owner is Side.PEER else None)
+            return replace(record.with_volumes(found), copy=Copy.STALE if record.copy is Copy.STALE else Copy.UNKNOWN)
 
         if self._hypervisor.creates_volumes:  # other volumes are listed already, because they were assigned
             self._records.update(self._uuid, listed)

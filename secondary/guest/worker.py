@@ -17,10 +17,10 @@ from pathlib import Path
 from checkpointd.daemon.status import WarmDomainStatus
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
-from checkpointd.ha.cluster_record import Cause
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, NoCompleteCheckpointError, Restorer
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
@@ -45,6 +45,7 @@ from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import (
     CheckpointdError,
     SplitBrainError,
@@ -414,12 +415,14 @@ class ReplicaWorker:
             self._close_vm()
             self._restorer.purge(self._uuid)  # the warm domain has replaced the VM
             self._close_replica(remove=True)  # its epoch is older than the volumes
-            stored = self._failover_log.records.load(self._uuid).cluster
+            stored = self._failover_log.records.load(self._uuid)
             # After a compare-and-swap the agent decides: it relinquishes the guest if the former owner still has its
             # memory.
-            if not paused and (stored is None or stored.record.cause is Cause.FORCED):
+            if not paused and (stored.arbiter is ArbiterKind.PAIR or stored.cause is Cause.FORCED):
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
-                if stored:  # the start gate refuses a guest that can still be relinquished
+                if (
+                    stored.arbiter is ArbiterKind.CLUSTER
+                ):  # the start gate refuses a guest that can still be relinquished
                     self._failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
                 failpoints.point("secondary.before-boot")
                 return GuestStarted(self._restorer.boot(info), booted=True)
@@ -477,16 +480,18 @@ class ReplicaWorker:
             failpoints.point("secondary.before-relinquish")
             if is_undoable(records.load(self._uuid)):  # otherwise the guest may have run, or the term was not stored
                 self._restorer.purge(self._uuid)  # first: without the record, its domain would count as the guest
-            record = records.update(self._uuid, lambda old: old.relinquished() if is_undoable(old) else old)
+            record = records.update(
+                self._uuid, lambda old: old.adopted(old.relinquish_record()) if is_undoable(old) else old
+            )
             failpoints.point("secondary.after-relinquish")
         except (CheckpointdError, OSError) as error:
             unsynced = False
             with suppress(StateError):  # a write can fail after it has replaced the record
-                unsynced = records.load(self._uuid).owner is Side.PEER
+                unsynced = records.load(self._uuid).cause is Cause.RELINQUISH
             retried = "that is retried" if unsynced else "its start is retried here"
             log.error("%s: Cannot return the guest to its primary, so %s. %s", self._uuid, retried, error)
             return RelinquishDone(False, self._clock(), unsynced)
-        return RelinquishDone(record.owner is Side.PEER, self._clock())
+        return RelinquishDone(record.copy is Copy.STALE, self._clock())
 
     def _remove_image(self) -> None:
         """Remove the image, because the guest runs and must never be built from an older epoch."""

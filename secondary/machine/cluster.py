@@ -27,13 +27,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.states import SecondaryState
-from checkpointd.ha.cluster_record import host_id
 from checkpointd.ha.ownership import FailoverRecord, Ownership
+from checkpointd.ha.term import host_id
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.machine import SecondaryMachine
 from checkpointd.secondary.machine.peer_state import EngineStatus
 from checkpointd.secondary.machine.states import PROMOTED, RETRY_NS, FailoverStep, SessionState
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -44,10 +45,9 @@ CLAIMS = (SecondaryState.CLAIMING, SecondaryState.CLAIMED)
 
 def admits(record: Ownership, key: str, term: int) -> bool:
     """Return whether the engine with this public key and term may have a session, according to the stored record."""
-    stored = record.cluster
-    if stored is None or not stored.is_standby or stored.has_claim:
+    if record.arbiter is ArbiterKind.PAIR or not record.is_standby or record.has_claim:
         return False
-    return (stored.record.owner, stored.record.term) == (host_id(key), term)
+    return (record.owner, record.term) == (host_id(key), term)
 
 
 class ClusterMachine(SecondaryMachine):
@@ -62,14 +62,14 @@ class ClusterMachine(SecondaryMachine):
 
     def __init__(self, policy: FailoverPolicy, record: Ownership) -> None:
         """Start from the stored `record` of a managed guest."""
-        assert record.cluster is not None, "the guest is managed"
+        assert record.arbiter is ArbiterKind.CLUSTER, "the guest is managed"
         promoted = record.promoted and not record.is_promotion_cancelled
         super().__init__(policy, replace(record, promoted=promoted), _promotion_of(record))
-        self.muted = not record.cluster.is_standby or record.cluster.has_claim
+        self.muted = not record.is_standby or record.has_claim
         self._engine_restart_ns = policy.engine_restart_ns
         self._engine_lost_ns = 0  # when the supervisor first reported the session's engine lost
         self._forced = False  # an operator has overridden the compare-and-swap of this claim
-        if record.cluster.has_claim:
+        if record.has_claim:
             self._enter(SecondaryState.CLAIMED, problems.CLAIMED_EARLIER)
 
     def _dispatch(self, event: ev.SecondaryEvent) -> None:
@@ -99,13 +99,14 @@ class ClusterMachine(SecondaryMachine):
     # ------------------------------------------------------------ the stored record
 
     def _on_record(self, record: Ownership) -> None:
-        stored, promotion = record.cluster, _promotion_of(record)
-        if record.cluster_term == self.term:
+        promotion = _promotion_of(record)
+        term = record.term if record.arbiter is ArbiterKind.CLUSTER else 0
+        if term == self.term:
             if record.is_promotion_cancelled and self.failover.has_term:
                 self._drop(problems.PROMOTION_CANCELLED)
             return
         has_won = promotion is not None and self.state in CLAIMS and self.committed is not None and not self.pending
-        self.term, self.muted, self._forced = record.cluster_term, True, False
+        self.term, self.muted, self._forced = term, True, False
         self.next_epoch = max(self.next_epoch, record.next_epoch)
         if not has_won:
             self._drop(problems.term_ended(self.term))
@@ -113,7 +114,7 @@ class ClusterMachine(SecondaryMachine):
             self.failover.enter(FailoverStep.TERM_STORED if has_won else FailoverStep.RESUMED)
             self._enter(SecondaryState.PROMOTING, problems.claim_won(self.term))
             self._promote()
-        self.muted = stored is None or not stored.is_standby or stored.has_claim
+        self.muted = record.arbiter is ArbiterKind.PAIR or not record.is_standby or record.has_claim
 
     def _drop(self, reason: Problem) -> None:
         """End the session without a message, and drop the replica and any incomplete claim or promotion."""

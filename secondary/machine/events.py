@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.problem import Problem
 
@@ -219,7 +219,7 @@ class TermStored(SecondaryEvent):
     """A new term of the guest is on stable storage."""
 
     term: int
-    owner: Side
+    copy: Copy
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,7 +456,7 @@ class StoreTerm:
     """Store a primary's later term (PEER), or the term of a failover (LOCAL) once the disks are synced."""
 
     term: int
-    owner: Side
+    copy: Copy
     next_epoch: int
     handover: int | None = None  # the epoch of a HANDOVER. No fence has stored the failover record, so store it too
     secondary_vm: bool = False  # merge the secondary VM's disk overlay before the sync

@@ -7,7 +7,7 @@ reply depends only on stored or current state, so a restarted secondary returns 
 from __future__ import annotations
 
 from checkpointd.daemon.states import SecondaryState
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, MachineState
 from checkpointd.wire.messages import HandoverOutcome, HandoverReply
@@ -31,8 +31,8 @@ def from_record(record: Ownership, term: int, *, guest_here: bool | None) -> Han
     """Return the reply of a secondary without a replica of the epoch. `guest_here`: this host runs the guest, other
     than in a prepared domain; None: not known.
     """
-    if record.owner is Side.PEER and guest_here is False:
+    if record.copy is Copy.STALE and not record.has_claim and guest_here is False:
         return HandoverReply(HandoverOutcome.DECLINED, problems.HANDOVER_WITHOUT_REPLICA)
-    if record.owner is Side.LOCAL and record.term > term and guest_here:  # an operator has booted it from the disks
+    if record.copy is Copy.CURRENT and record.term > term and guest_here:  # an operator has booted it from the disks
         return HandoverReply(HandoverOutcome.RUNNING)
     return HandoverReply(HandoverOutcome.PENDING, problems.HANDOVER_UNDECIDED)

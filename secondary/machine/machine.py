@@ -39,7 +39,7 @@ from fractions import Fraction
 
 from checkpointd.daemon.states import SecondaryState
 from checkpointd.ha.failover_log import interrupted
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import handshake, invariants, problems
@@ -201,7 +201,7 @@ class SecondaryMachine(MachineState):
                 self._on_probe_done(event)
             case ev.FenceDone():
                 self._on_fence_done(event)
-            case ev.TermStored(term, Side.PEER) if self.storing_term:
+            case ev.TermStored(term, Copy.STALE) if self.storing_term:
                 self._adopt_term(term)
             case ev.TermStored(term):
                 self._on_failover_term_stored(term)
@@ -289,7 +289,7 @@ class SecondaryMachine(MachineState):
             # Store the term first: if this process dies, the next one must refuse engines of lower terms.
             self.storing_term = True
             self._defer(hello)
-            self._emit(ev.StoreTerm(hello.term, Side.PEER, self.next_epoch))
+            self._emit(ev.StoreTerm(hello.term, Copy.STALE, self.next_epoch))
         elif hello.session == self.session.number:
             self._on_engine_alive()
             if self.session.epochs is EpochAcceptance.SUSPENDED and self.state in REPLICATING:
@@ -725,8 +725,7 @@ class SecondaryMachine(MachineState):
 
     def _on_relinquish_done(self, event: ev.RelinquishDone) -> None:
         assert self.reason is not None, "a step of the promotion has failed"
-        # Without a stored term the promotion can still be retried, because it begins by rewriting the record.
-        self.failover.relinquish_unsynced = event.unsynced and self.failover.has_term
+        self.failover.relinquish_unsynced = event.unsynced
         if event.relinquished:
             self.failover.enter(FailoverStep.NONE)
             self._invalidate(problems.relinquished(self.reason))
@@ -826,7 +825,7 @@ class SecondaryMachine(MachineState):
             handover = self.committed if self.handover else None
             complete = self.handover or not (self.defects or self.peer.ahead_ns)
             merge = self.session.needs_overlay
-            self._emit(ev.StoreTerm(self.term + 1, Side.LOCAL, self.next_epoch, handover, merge, complete))
+            self._emit(ev.StoreTerm(self.term + 1, Copy.CURRENT, self.next_epoch, handover, merge, complete))
         elif step is FailoverStep.RESUMED:
             self._emit(ev.ResumeFailover())
         else:

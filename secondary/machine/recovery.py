@@ -9,6 +9,7 @@ from __future__ import annotations
 from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, MachineState
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.wire.messages import Hello
 
 
@@ -20,9 +21,7 @@ def is_replica_current(failed: MachineState, record: Ownership, hello: Hello, in
         return False
     if record.failover and record.failover.is_of(record):
         return record.failover.epoch == intact_epoch and not record.is_promotion_cancelled
-    if hello.managed:
-        return record.cluster_term == hello.term
-    return record.cluster is None and record.term <= hello.term
+    return not record.is_past(hello.arbiter, hello.term)
 
 
 def may_be_failing_over(failed: MachineState) -> bool:
@@ -34,7 +33,7 @@ def may_report_no_replica(record: Ownership, key: str, hello: Hello) -> bool:
     """Return whether the primary with this public key may release its output, provided that the replica is dropped. No
     fence, claim or promotion may have begun in its term.
     """
-    if hello.managed:
+    if hello.arbiter is ArbiterKind.CLUSTER:
         return admits(record, key, hello.term)
     first_free_term = record.term + 1 if record.promoted else record.term
-    return record.cluster is None and record.failover is None and hello.term >= first_free_term
+    return record.arbiter is ArbiterKind.PAIR and record.failover is None and hello.term >= first_free_term

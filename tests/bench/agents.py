@@ -24,7 +24,7 @@ from checkpointd.cluster.store import ClusterStore
 from checkpointd.daemon import registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.control import send_command
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.errors import DaemonError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.cluster_rig import ClusterRig
@@ -74,9 +74,7 @@ def _simulated(directory: Path, size: Size) -> Iterator[Measurement]:
         store = stack.enter_context(etcd.store_of(memberships[-1]))
         for number in range(guests):
             spec = etcd.example_guest(number, hosts[0]).spec
-            store.add_guest(
-                spec.info.uuid, Guest(spec, ClusterRecord(1, hosts[number % count].id, None, Cause.PROTECT))
-            )
+            store.add_guest(spec.info.uuid, Guest(spec, TermRecord(1, hosts[number % count].id, None, Cause.PROTECT)))
         agents = []
         for host in hosts:
             places = [f"--{kind}-dir={directory / host.name / kind}" for kind in ("state", "run")]

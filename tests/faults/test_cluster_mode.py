@@ -14,8 +14,8 @@ import pytest
 from checkpointd.daemon.agent_wake import WakeListener
 from checkpointd.daemon.control import send_command
 from checkpointd.ha import permits
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, host_id
 from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError, OwnershipError
@@ -47,7 +47,7 @@ class Member(Host):
     def run_secondary(self, faults: str = "") -> Daemon:
         return self.secondary("--namespace", self.namespace, faults=faults).ready()
 
-    def adopt(self, record: ClusterRecord, peer: Member | None = None) -> None:
+    def adopt(self, record: TermRecord, peer: Member | None = None) -> None:
         permits.adopt(self.records, self.run_dir, UUID, self.id, record, peer.endpoint if peer else None)
 
     def start_engine(self, *arguments: str) -> Daemon:
@@ -74,7 +74,7 @@ class Member(Host):
         self.lose_peer()
         self.command("secondary", "claim", guest=UUID, term=term)
 
-    def promote(self, record: ClusterRecord) -> None:
+    def promote(self, record: TermRecord) -> None:
         self.command("secondary", "promote", guest=UUID, record=codec.encode(record))
 
     def detach(self, engine: Daemon) -> None:
@@ -89,9 +89,9 @@ class Member(Host):
 class Cluster:
     alpha: Member
     beta: Member
-    record: ClusterRecord  # as in etcd
+    record: TermRecord  # as in etcd
 
-    def compare_and_swap(self, owner: Member, standby: Member | None, cause: Cause) -> ClusterRecord:
+    def compare_and_swap(self, owner: Member, standby: Member | None, cause: Cause) -> TermRecord:
         self.record = self.record.next(owner.id, standby.id if standby else None, cause)
         return self.record
 
@@ -110,7 +110,7 @@ def cluster(short_tmp_path: Path) -> Iterator[Cluster]:
     with Member(directory / "a", address) as alpha, Member(directory / "b", address) as beta:
         for member in (alpha, beta):
             member.keys.set_cluster_keys({each.id: each.key for each in (alpha, beta)})
-        record = ClusterRecord(1, alpha.id, None, Cause.PROTECT)
+        record = TermRecord(1, alpha.id, None, Cause.PROTECT)
         alpha.adopt(record)
         yield Cluster(alpha, beta, record)
 
@@ -296,9 +296,8 @@ def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluste
     beta.lose_peer()
     beta.do("failover", NAME, "--force")
     beta.await_replica("active")
-    assert beta.record.cluster
-    cluster.record = beta.record.cluster.record
-    assert cluster.record == ClusterRecord(4, beta.id, None, Cause.FORCED)
+    cluster.record = beta.record.term_record
+    assert cluster.record == TermRecord(4, beta.id, None, Cause.FORCED)
 
     engine = cluster.protect(beta, alpha)
     beta.write("two")

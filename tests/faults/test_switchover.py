@@ -10,7 +10,7 @@ import pytest
 from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Copy
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import clock_of
@@ -53,7 +53,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             assert f"checkpointd primary {NAME} --secondary " in output
             assert source.domain is None
             assert target.runs_guest
-            assert (source.record.owner, source.record.handed_over) == (Side.PEER, 0)
+            assert (source.record.copy, source.record.handed_over) == (Copy.STALE, 0)
             filecmp.clear_cache()
             assert filecmp.cmp(source.volume, target.volume, shallow=False)
             until(lambda: target.record.failover is None, "the end of the promotion")  # noqa: B023

@@ -12,9 +12,9 @@ from functools import partial
 
 import pytest
 
-from checkpointd.cluster.reports import EngineState, ReplicaState
+from checkpointd.cluster.reports import EngineState, ReplicaState, StoredRecord
 from checkpointd.cluster.schema import Desired, Drain
-from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.term import Cause
 from checkpointd.util.domain_info import EndReason
 from tests.support import ROOT
 from tests.support.simulation import bugs
@@ -369,7 +369,7 @@ def test_unprotect_leaves_the_guest_running_and_no_cluster_state(world: Cluster)
     world.etcd.edit_spec(desired=Desired.UNMANAGED)
     world.run(10)
     assert world.serving(1) == [world.hosts[0]]
-    assert [(host.record.cluster, host.replica_state) for host in world.hosts] == [(None, None)] * 3
+    assert [(StoredRecord.of(host.record), host.replica_state) for host in world.hosts] == [(None, None)] * 3
 
 
 # -------------------------------------------------------------------- planted bugs

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.term import Cause
 from tests.support import ROOT
 from tests.support.simulation.schedules import MODES, explore
 

@@ -21,7 +21,7 @@ from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummar
 from checkpointd.daemon.config import timeout_factor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, SecondaryStatus
-from checkpointd.ha.cluster_record import HostId
+from checkpointd.ha.term import HostId
 from checkpointd.util import codec, selector
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError

@@ -22,7 +22,7 @@ from checkpointd.cluster.reports import DomainState
 from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon.units import SECOND, format_duration
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec, selector
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import (
@@ -121,7 +121,7 @@ class Operations:
         spec = GuestSpec(info=info, options=options)
         self._require_mode(spec, owner)
         standby = self._admit(survey, spec, owner, wanted, overwrite=overwrite)
-        guest = Guest(replace(spec, preferred_standby=standby.id), ClusterRecord(term, owner.id, None, Cause.PROTECT))
+        guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
         if old is None:
             written = store.add_guest(info.uuid, guest) == guest

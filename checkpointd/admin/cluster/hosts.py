@@ -24,9 +24,10 @@ from checkpointd.cluster.schema import ClusterState, Desired, Host, Identity
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
 from checkpointd.ha import permits
-from checkpointd.ha.cluster_record import HostId, host_id
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import HostId, host_id
 from checkpointd.util import atomic, codec
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, OwnershipError, StateError, UsageError
 from checkpointd.wire.keys import KeyStore
 
@@ -221,16 +222,16 @@ def leave(cluster: ClusterStore, run_dir: Path, stop_agent: Callable[[], object]
     """
     membership = cluster.membership
     managed = [
-        (records, record, record.cluster)
+        (records, record)
         for records in OwnershipStore.all_in(membership.state_dir)
         for record in records.records()
-        if record.cluster
+        if record.arbiter is ArbiterKind.CLUSTER
     ]
 
     def check(state: ClusterState) -> None:
         _require_no_role(state, membership.host, membership.name, is_up=lambda: True)
-        for _, record, stored in managed:
-            if stored.is_owner or stored.has_claim:
+        for _, record in managed:
+            if record.is_owner or record.has_claim:
                 raise OwnershipError(
                     f"By its own record, this host may still own {record.display_name}. Nothing was changed. Start "
                     "checkpointd.service, wait until `checkpointd status` shows no problem, and retry."
@@ -238,7 +239,7 @@ def leave(cluster: ClusterStore, run_dir: Path, stop_agent: Callable[[], object]
 
     _delete(cluster, membership.host, check)
     stop_agent()
-    for records, record, _ in managed:
+    for records, record in managed:
         permits.unmanage(records, run_dir, record.uuid)
     KeyStore(membership.state_dir / "keys").set_cluster_keys({})
     membership.delete()

@@ -20,14 +20,15 @@ from checkpointd.admin.ownership_overrides import OverrideReport, StoredGuest
 from checkpointd.cluster import rpc
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.reports import HostReport, ReplicaState
+from checkpointd.cluster.reports import HostReport, ReplicaState, StoredRecord
 from checkpointd.cluster.schema import ClusterState, Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE, ClusterStore, read_copy
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.ha import start_gate
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Side
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy
+from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, OwnershipError
 
 _STORE_LIMIT: Final = 120.0  # s for a daemon to store the override; a secondary syncs the guest's disks first
@@ -38,7 +39,9 @@ def override(run_dir: Path, state_dir: Path, name: str, namespace: str | None, *
     """Run `failover --force` or `standalone --force`, for a guest of the cluster or of a pair."""
     if membership := Membership.load(state_dir):
         _replace_lost_record(membership, run_dir, name)
-        guest = ownership_overrides.find(state_dir, name, namespace, lambda each: each.record.cluster is not None)
+        guest = ownership_overrides.find(
+            state_dir, name, namespace, lambda each: each.record.arbiter is ArbiterKind.CLUSTER
+        )
         if _is_managed(membership, guest):
             return _force(membership, guest, run_dir, failover=failover)
     command = ownership_commands.failover if failover else ownership_commands.standalone
@@ -62,7 +65,9 @@ def _replace_lost_record(membership: Membership, run_dir: Path, name: str) -> No
 def _is_managed(membership: Membership, guest: StoredGuest) -> bool:
     """Return whether the guest is in the cluster, also if this host's record of it was lost or discarded."""
     known = (read_copy(membership) or ClusterState()).guests.get(guest.record.uuid)
-    return guest.record.cluster is not None or (known is not None and known.spec.desired is not Desired.UNMANAGED)
+    return guest.record.arbiter is ArbiterKind.CLUSTER or (
+        known is not None and known.spec.desired is not Desired.UNMANAGED
+    )
 
 
 def _force(membership: Membership, guest: StoredGuest, run_dir: Path, *, failover: bool) -> OverrideReport:
@@ -76,13 +81,13 @@ def _force(membership: Membership, guest: StoredGuest, run_dir: Path, *, failove
             obstacle = state.frozen
         except EtcdError as error:
             state, obstacle = cluster.cached() or ClusterState(), error.problem
-        uuid, stored = guest.record.uuid, guest.record.cluster
+        uuid, stored = guest.record.uuid, StoredRecord.of(guest.record)
         if membership.host not in state.hosts and not obstacle:
             raise ClusterError(
                 "This host was removed from the cluster. Nothing was changed. Run `checkpointd cluster join`."
             )
         current = None if obstacle or uuid not in state.guests else state.guests[uuid].record
-        owns = stored is not None and stored.is_owner and guest.record.owner is Side.LOCAL
+        owns = stored is not None and stored.is_owner and guest.record.copy is Copy.CURRENT
         if stored and owns and stored.record == current and uuid not in state.frozen_guests:
             raise OwnershipError(
                 f"This host already owns {guest.quoted}, and etcd is available, so its agent needs no override. "
@@ -122,7 +127,7 @@ def _require_no_other_copy(guest: StoredGuest, state: ClusterState, reports: Map
         other, name = report.guests.get(guest.record.uuid), state.hosts[host].name
         if other is None or other.stored is None or other.restored:
             continue
-        if other.stored.record.term < guest.record.cluster_term:
+        if guest.record.arbiter is ArbiterKind.CLUSTER and other.stored.record.term < guest.record.term:
             continue  # it has not adopted the end of its role yet
         if other.stored.is_owner:
             raise OwnershipError(
@@ -137,19 +142,23 @@ def _require_no_other_copy(guest: StoredGuest, state: ClusterState, reports: Map
             )
 
 
-def _await_override(before: StoredGuest, host: HostId) -> ClusterRecord:
+def _await_override(before: StoredGuest, host: HostId) -> TermRecord:
     """Return the record of the override, once it is stored."""
     deadline = time.monotonic() + _STORE_LIMIT
     while (record := before.records.load(before.record.uuid)).term <= before.record.term or (
-        record.cluster and record.cluster.record.cause is not Cause.FORCED
+        record.arbiter is ArbiterKind.CLUSTER and record.cause is not Cause.FORCED
     ):
         if time.monotonic() > deadline:
             raise OwnershipError(f"The override of {before.quoted} was not stored in time. Check `checkpointd status`.")
         time.sleep(_POLL)
-    return record.cluster.record if record.cluster else ClusterRecord(record.term, host, None, Cause.FORCED)
+    return (
+        record.term_record
+        if record.arbiter is ArbiterKind.CLUSTER
+        else TermRecord(record.term, host, None, Cause.FORCED)
+    )
 
 
-def _publish(cluster: ClusterStore, uuid: str, current: ClusterRecord, forced: ClusterRecord) -> bool:
+def _publish(cluster: ClusterStore, uuid: str, current: TermRecord, forced: TermRecord) -> bool:
     """Write the override to etcd. Return False if another host has become the owner meanwhile."""
     while True:
         # If possible, in the stored term: adopting a later one would cancel a promotion that is in progress.

@@ -19,8 +19,8 @@ from checkpointd.cluster import etcd, rpc, store
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host, Identity
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
@@ -39,7 +39,7 @@ class Evidence:
 @dataclass(frozen=True, slots=True)
 class GuestPlan:
     spec: GuestSpec | None  # None: no host has it
-    record: ClusterRecord | None
+    record: TermRecord | None
     frozen: Problem | None = None
 
 
@@ -136,7 +136,7 @@ class _Decision:
             return GuestPlan(spec, self._assigned_to(self._forced[0].owner))
         return GuestPlan(spec, self._after_intents(latest))
 
-    def _parties(self, record: ClusterRecord) -> set[HostId]:
+    def _parties(self, record: TermRecord) -> set[HostId]:
         """Return the hosts that may have adopted a successor of `record` as its owner."""
         parties = {record.owner}
         if record.standby and record.standby in self._hosts:  # a removed host could not change the record
@@ -149,7 +149,7 @@ class _Decision:
     def _has_lost_state(self, host: HostId) -> bool:
         return host in self._reports and self._reports[host].restored
 
-    def _has_intent(self, host: HostId | None, record: ClusterRecord) -> bool:
+    def _has_intent(self, host: HostId | None, record: TermRecord) -> bool:
         return host is not None and host in self._stored and self._stored[host].intent > record.term
 
     def _rivals(self) -> set[HostId]:
@@ -161,14 +161,14 @@ class _Decision:
                 return owners
         return set()
 
-    def _unforced(self) -> ClusterRecord | None:
+    def _unforced(self) -> TermRecord | None:
         """Return a record for etcd that decides no conflict: its latest one, as far as that is known."""
         known = [copy.record for copy in self._copies.values()]
         if self._in_etcd and not self._restored:
             known.append(self._in_etcd.record)
         return max(known, key=lambda record: record.term, default=None)
 
-    def _after_intents(self, latest: ClusterRecord) -> ClusterRecord:
+    def _after_intents(self, latest: TermRecord) -> TermRecord:
         """Use up the term of a stored intent. etcd may have applied it, so the term must not get another record."""
         if self._has_intent(latest.owner, latest):
             return self._assigned_to(latest.owner)
@@ -176,9 +176,9 @@ class _Decision:
             return replace(latest.next(latest.standby, None, Cause.FAILOVER), previous=latest.owner)
         return latest
 
-    def _assigned_to(self, owner: HostId) -> ClusterRecord:
+    def _assigned_to(self, owner: HostId) -> TermRecord:
         last = max(self._last_term, self._in_etcd.record.term if self._in_etcd else 0)
-        return ClusterRecord(last + OVERRIDE_TERM_STEP, owner, None, Cause.FORCED)
+        return TermRecord(last + OVERRIDE_TERM_STEP, owner, None, Cause.FORCED)
 
     def _spec(self, owner: HostId) -> GuestSpec | None:
         if self._in_etcd and not self._restored:

@@ -32,7 +32,7 @@ from checkpointd.cluster.schema import ClusterState, Drain, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.history import StateChange
-from checkpointd.ha.cluster_record import ClusterRecord, HostId
+from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.closing import Closing
@@ -511,7 +511,7 @@ class Agent(Closing):
                 return self._local.execute(action)
         return None
 
-    def _on_cas_result(self, cas: a.CompareAndSwap, found: ClusterRecord) -> None:
+    def _on_cas_result(self, cas: a.CompareAndSwap, found: TermRecord) -> None:
         self._cache.record_updated(cas, found, self._tick())
         self._metrics.compare_and_swap(cas.new.cause, "won" if found == cas.new else "lost")
         if found != cas.new:

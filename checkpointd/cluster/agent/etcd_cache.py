@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from checkpointd.cluster.machine.actions import CompareAndSwap, UpdateSpec
 from checkpointd.cluster.schema import ClusterState, GuestSpec
-from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.ha.term import TermRecord
 
 
 class EtcdCache:
@@ -27,7 +27,7 @@ class EtcdCache:
         for _, write in self._writes:
             self._apply(write)
 
-    def record_updated(self, cas: CompareAndSwap, found: ClusterRecord, ended: int) -> None:
+    def record_updated(self, cas: CompareAndSwap, found: TermRecord, ended: int) -> None:
         """Take the record that was in etcd after a compare-and-swap, whether that has won or lost."""
         self._add(replace(cas, new=found), ended)
 

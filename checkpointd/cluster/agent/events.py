@@ -10,13 +10,13 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.schema import ClusterState, Host
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import StateChange
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId
+from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 
 
-def _roles(state: ClusterState, record: ClusterRecord) -> str:
+def _roles(state: ClusterState, record: TermRecord) -> str:
     standby = f"standby {host_name(state, record.standby)}" if record.standby else "no standby"
     return f"term {record.term} ({record.cause}): owner {host_name(state, record.owner)}, {standby}"
 
@@ -69,7 +69,7 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
     return text
 
 
-def describe_term(state: ClusterState, before: ClusterRecord | None, record: ClusterRecord) -> str:
+def describe_term(state: ClusterState, before: TermRecord | None, record: TermRecord) -> str:
     """Return why a term has begun, as a sentence. `before`: the record that its owner had adopted until then."""
     owner = host_name(state, record.owner)
     former = host_name(state, before.owner) if before else "its former owner"
@@ -121,7 +121,7 @@ class EventLog:
             name = _guest_name(state, action.uuid)
             log.warning("%s: %s has failed. %s", name, describe_action(state, action), problem)
 
-    def cas_lost(self, state: ClusterState, uuid: str, found: ClusterRecord) -> None:
+    def cas_lost(self, state: ClusterState, uuid: str, found: TermRecord) -> None:
         log.warning("%s: the proposal has lost. etcd has %s.", _guest_name(state, uuid), _roles(state, found))
 
     def problem(self, state: ClusterState, uuid: str, problem: Problem | None) -> None:
@@ -129,7 +129,7 @@ class EventLog:
             log.warning("%s: %s", _guest_name(state, uuid), problem)
         self._problems[uuid] = problem
 
-    def term_began(self, state: ClusterState, uuid: str, before: ClusterRecord | None, record: ClusterRecord) -> None:
+    def term_began(self, state: ClusterState, uuid: str, before: TermRecord | None, record: TermRecord) -> None:
         """Record a term that this host has adopted as the owner, so that each term is in one host's history."""
         name, reason = _guest_name(state, uuid), describe_term(state, before, record)
         log.info("%s: %s", name, reason)

@@ -20,7 +20,7 @@ from checkpointd.cluster.summary import ClusterSummary, GuestState
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import Metrics
-from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.term import Cause
 from checkpointd.util.errors import CheckpointdError
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient
 from checkpointd.cluster.schema import Host
-from checkpointd.ha.cluster_record import HostId
+from checkpointd.ha.term import HostId
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
 

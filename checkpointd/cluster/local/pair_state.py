@@ -5,8 +5,9 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass
 
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 
@@ -22,7 +23,7 @@ class PairState:
 
 def pair_state(record: Ownership) -> PairState:
     """Describe the guest of `record`."""
-    return PairState(term=record.term, managed=record.cluster is not None, obstacle=_obstacle(record))
+    return PairState(term=record.term, managed=record.arbiter is ArbiterKind.CLUSTER, obstacle=_obstacle(record))
 
 
 def _obstacle(record: Ownership) -> Problem | None:
@@ -33,8 +34,8 @@ def _obstacle(record: Ownership) -> Problem | None:
     )
     if record.conflict:
         return record.conflict
-    if record.owner is not Side.LOCAL:
+    if record.copy is not Copy.CURRENT:
         return Problem("not-owner", f"By its ownership record, this host may not be the owner of {name}.", hint)
-    if record.secondary is Side.PEER:
+    if record.replicated:
         return Problem("possible-replica", f"A former secondary may still have a replica of {name}.", hint)
     return None

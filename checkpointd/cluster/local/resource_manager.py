@@ -27,6 +27,7 @@ from checkpointd.cluster.reports import (
     HostReport,
     ReplicaReport,
     ReplicaState,
+    StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.daemon import options, paths, registry
@@ -36,16 +37,16 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import permits, start_gate
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
-from checkpointd.ha.ownership import TRACKED, PeerAddress, Side
+from checkpointd.ha.ownership import TRACKED, Copy, PeerAddress
 from checkpointd.ha.start_rules import StartAttempt
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.switchover_client import hand_over
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
 from checkpointd.util.clock import MONOTONIC, Clock
-from checkpointd.util.domain_info import HostIdentity, identity_of
+from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import (
     CheckpointdError,
     DaemonError,
@@ -259,9 +260,9 @@ class LocalHost:
             return replace(report, restored=True, problem=problem_of(error))
         return replace(
             report,
-            stored=record.cluster,
-            restored=record.owner is None,
-            permitted=record.cluster is not None and permits.is_permitted(self.records, self._run_dir, record),
+            stored=StoredRecord.of(record),
+            restored=record.copy is Copy.UNKNOWN,
+            permitted=permits.is_permitted(self.records, self._run_dir, record),
             never_ran=record.never_ran,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
@@ -384,7 +385,7 @@ class LocalHost:
                 address = PeerAddress(peer.address, peer.control_port, peer.key, peer.bulk_port) if peer else None
                 permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address)
             case a.Unmanage():
-                if self.records.load(uuid).cluster:
+                if self.records.load(uuid).arbiter is ArbiterKind.CLUSTER:
                     self._services.kill(Service(uuid))  # there is no engine, but its options may be left
                 permits.unmanage(self.records, self._run_dir, uuid)
             case a.StartEngine(spec=spec):
@@ -423,11 +424,11 @@ class LocalHost:
             case a.CompareAndSwap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():
                 raise TypeError(f"{type(action).__name__} is not a local action")
 
-    def _begin_term(self, uuid: str, record: ClusterRecord) -> None:
+    def _begin_term(self, uuid: str, record: TermRecord) -> None:
         """Delete the end of the guest's last domain if a new record makes it obsolete. It would stop the guest
         again.
         """
-        stored = self.records.load(uuid).cluster
+        stored = StoredRecord.of(self.records.load(uuid))
         is_new = stored is None or stored.record.term < record.term
         if is_new and (record.owner != self._host.id or record.cause is not Cause.STANDBY):
             self.hypervisor.clear_end(uuid)
@@ -435,7 +436,7 @@ class LocalHost:
     def _require_alone(self, uuid: str) -> None:
         """Raise OwnershipError unless this host has adopted a term in which no other host can start the guest."""
         record = self.records.load(uuid)
-        if record.cluster is None or not record.cluster.is_owner or record.cluster.record.standby is not None:
+        if record.arbiter is ArbiterKind.PAIR or not record.is_owner or record.standby is not None:
             raise OwnershipError(
                 f"Another host may start {record.display_name}, so it stays blocked here. See `checkpointd status`."
             )
@@ -554,7 +555,7 @@ class LocalHost:
             if problem := self._check_vacant(info, owner):
                 return problem
             secondary, record = self._secondary_configuration(), self.records.load(info.uuid)
-            has_replica = record.secondary is Side.LOCAL  # then the memory is in use already
+            has_replica = record.has_replica  # then the memory is in use already
             if problem := None if has_replica else admission.check_memory(info, self.hypervisor, secondary):
                 return problem
             with self._preparing:
@@ -595,7 +596,7 @@ class LocalHost:
         if found is None:
             names = ", ".join(info.name for info in domains) or "none"
             raise NoSuchDomainError(f"{name} is not running on {self._host.name}. Its guests: {names}.")
-        if self.records.load(found.uuid).cluster is None:
+        if self.records.load(found.uuid).arbiter is ArbiterKind.PAIR:
             if entry := self._daemon(Service(found.uuid)):
                 raise DomainBusyError(
                     f"A primary (pid {entry.pid}) protects {found.name} outside the cluster, so nothing was changed. "
@@ -609,7 +610,7 @@ class LocalHost:
         the guest's owner or has a replica of its memory, and VolumeError.
         """
         record = self.records.load(uuid)
-        if record.cluster and record.cluster.is_standby:
+        if record.arbiter is ArbiterKind.CLUSTER and record.is_standby:
             raise OwnershipError(
                 f"{self._host.name} is still the standby of {record.display_name}, so its volumes were kept. Retry "
                 "when `checkpointd status` no longer shows that."

@@ -16,9 +16,10 @@ from checkpointd.daemon import paths
 from checkpointd.devices.block import allocation
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import REPLICAS, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import REPLICAS, Copy, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError, VolumeError
 
 
@@ -38,7 +39,7 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, 
             missing[disk] = path
         elif taken := _take(records, before, info, disk, path, overwrite=overwrite, named=hypervisor.creates_volumes):
             new.append(taken)
-    if (new or missing) and before.cluster and before.cluster.is_owner:
+    if (new or missing) and before.arbiter is ArbiterKind.CLUSTER and before.is_owner:
         raise OwnershipError(
             f"This host owns {info.name} by its own record, so no volume was changed. Its agent adopts a later record "
             "by itself. See `checkpointd status`."
@@ -57,7 +58,7 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, 
             new.append(VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk))
         if new:
             undo.callback(_restore, records, before, new)
-            records.update(info.uuid, lambda old: replace(old.with_volumes(new), owner=Side.PEER, name=info.name))
+            records.update(info.uuid, lambda old: replace(old.with_volumes(new).outdated(), name=info.name))
         for temporary, path in renames.items():
             allocation.rename(temporary, path)
             undo.callback(allocation.remove, path)
@@ -99,12 +100,12 @@ def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRec
 
     def restored(record: Ownership) -> Ownership:
         kept = replace(record, volumes=tuple(each for each in record.volumes if each not in new))
-        if (record.term, record.cluster) == (before.term, before.cluster):
-            kept = replace(kept, owner=before.owner)
+        if not record.is_past(before.arbiter, before.term):
+            kept = replace(kept, owner=before.owner, standby=before.standby, copy=before.copy)
         return kept.with_volumes(each for each in before.volumes if each.path in changed)
 
     left = records.update(before.uuid, restored)
-    if not (left.term or left.volumes or left.cluster):
+    if not (left.term or left.volumes):
         records.remove(before.uuid)
 
 
@@ -118,7 +119,7 @@ def purge(records: OwnershipStore, uuid: str) -> list[str]:
         replicas = [each for each in record.volumes if each.content in (*REPLICAS, VolumeContent.DISCARDED)]
         if not replicas:
             return record
-        if record.owner is not Side.PEER or (record.cluster and record.cluster.is_owner):
+        if record.copy is not Copy.STALE or (record.arbiter is ArbiterKind.CLUSTER and record.is_owner):
             raise OwnershipError(
                 f"This host may have the only copy of {record.display_name}, so its volumes were kept. See "
                 "`checkpointd disk list`."

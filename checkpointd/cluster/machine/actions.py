@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
-from checkpointd.ha.cluster_record import ClusterRecord, HostId
+from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.problem import Problem
 
 
@@ -43,8 +43,8 @@ class CompareAndSwap:
     """
 
     uuid: str
-    old: ClusterRecord
-    new: ClusterRecord
+    old: TermRecord
+    new: TermRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Adopt:
     """
 
     uuid: str
-    record: ClusterRecord
+    record: TermRecord
     peer: Host | None
 
 
@@ -176,7 +176,7 @@ class Promote:
     """Adopt `record`, with which this host's claim has won, and start the guest from the replica if there is one."""
 
     uuid: str
-    record: ClusterRecord
+    record: TermRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from typing import Final
 
-from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.ha.term import TermRecord
 from checkpointd.util.problem import Problem
 
 NO_QUORUM: Final = Problem(
@@ -37,7 +37,7 @@ DRAIN_BLOCKED: Final = Problem(
 )
 
 
-def etcd_restored(name: str, adopted: ClusterRecord, found: ClusterRecord | None) -> Problem:
+def etcd_restored(name: str, adopted: TermRecord, found: TermRecord | None) -> Problem:
     """`found`: the record in etcd, which is missing or does not follow the one that this host has adopted."""
     what = "no record" if found is None else f"a different record, of term {found.term},"
     return Problem(

@@ -19,9 +19,9 @@ from typing import Final
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState, StoredRecord
 from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId, StoredRecord
+from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
 
@@ -178,7 +178,7 @@ def _is_due(memory: _Memory, action: a.Action, now: int) -> bool:
     return now >= retry.until
 
 
-def _accounts_for(stored: StoredRecord | None, record: ClusterRecord) -> bool:
+def _accounts_for(stored: StoredRecord | None, record: TermRecord) -> bool:
     """Return whether a host's stored state explains a later record that names it as the owner. If it does not, the host
     has lost state, and its disks may be as old as that state.
     """
@@ -191,7 +191,7 @@ def _accounts_for(stored: StoredRecord | None, record: ClusterRecord) -> bool:
     return stored.intent >= record.term
 
 
-def _is_forced(stored: StoredRecord, record: ClusterRecord) -> bool:
+def _is_forced(stored: StoredRecord, record: TermRecord) -> bool:
     """Return whether an operator has made this host the owner without etcd, which still has an unrelated `record`."""
     if stored.record.cause is not Cause.FORCED or not stored.is_owner or record == stored.record:
         return False
@@ -235,7 +235,7 @@ class _Step:
         return placement
 
 
-def _is_ahead(adopted: ClusterRecord, record: ClusterRecord) -> bool:
+def _is_ahead(adopted: TermRecord, record: TermRecord) -> bool:
     """Return whether `record` is neither `adopted` nor a later one."""
     return adopted.term >= record.term and adopted != record
 

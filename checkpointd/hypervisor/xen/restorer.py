@@ -31,6 +31,7 @@ from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirement
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.util import failpoints
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
 from checkpointd.util.problem import Problem
 
@@ -210,7 +211,9 @@ class XlRestorer:
                 f"run `xl destroy {other.domid}`."
             )
         domid = lifecycle.create(config)
-        if self._failover_log.records.load(info.uuid).cluster is None:  # otherwise the agent applies shutdown actions
+        if (
+            self._failover_log.records.load(info.uuid).arbiter is ArbiterKind.PAIR
+        ):  # otherwise the agent applies shutdown actions
             monitor.start(self._vm_host.directory.parent, domid, info.uuid)
         return domid
 

@@ -13,7 +13,7 @@ from checkpointd.admin.cluster import certificates
 from checkpointd.cluster import etcd
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.ha.cluster_record import Cause
+from checkpointd.ha.term import Cause
 from checkpointd.util.errors import ClusterError, UsageError
 from checkpointd.util.problem import Problem
 from deploy.demos.etcd import EtcdCluster

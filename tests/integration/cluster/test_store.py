@@ -16,7 +16,7 @@ from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
@@ -120,10 +120,8 @@ def test_frozen_guest_does_not_affect_others(alpha: ClusterStore) -> None:
     assert (alpha.read().frozen, alpha.read().frozen_guests) == (None, {UUID: REASON})
 
 
-@pytest.mark.parametrize(
-    "new", [ClusterRecord(2, C.id, None, Cause.FORCED), ClusterRecord(2, A.id, C.id, Cause.STANDBY)]
-)
-def test_cas_to_unknown_host_is_refused(alpha: ClusterStore, new: ClusterRecord) -> None:
+@pytest.mark.parametrize("new", [TermRecord(2, C.id, None, Cause.FORCED), TermRecord(2, A.id, C.id, Cause.STANDBY)])
+def test_cas_to_unknown_host_is_refused(alpha: ClusterStore, new: TermRecord) -> None:
     with pytest.raises(EtcdError, match="not a member"):
         alpha.compare_and_swap(UUID, WEB.record, new)
 

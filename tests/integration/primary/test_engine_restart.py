@@ -14,7 +14,7 @@ import pytest
 from checkpointd import native
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Copy
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
@@ -28,6 +28,7 @@ from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
 from tests.support.clock import NEVER_NS
 from tests.support.processes import until
+from tests.support.records import failed_over
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
 ARENA_PAGES = 512  # all of the guest's memory
@@ -116,7 +117,7 @@ def test_refusal_after_failover_skips_toolstack_and_records_peer_as_owner(pair: 
     guest = pair.guest()
     uuid, records = guest.info.uuid, OwnershipStore(tmp_path / "state", "primary")
     old = records.update(uuid, lambda record: start_gate.adopted(record, guest.info, []))
-    OwnershipStore(tmp_path / "state", "secondary").update(uuid, lambda _: old.failed_over(2))
+    OwnershipStore(tmp_path / "state", "secondary").update(uuid, lambda _: failed_over(old, 2))
     engine = pair.engine(guest, pair.secondary())
     engine.thread.join()
     ending = engine.thread.ending
@@ -131,7 +132,7 @@ def test_refusal_after_failover_skips_toolstack_and_records_peer_as_owner(pair: 
     ):
         assert main.run_primary(options) == RefusedError.exit_code
     hypervisor.handle_shutdown.assert_not_called()
-    assert records.load(uuid).owner is Side.PEER
+    assert records.load(uuid).copy is Copy.STALE
 
 
 def test_after_reboot_without_new_domain_raises(pair: Pair, tmp_path: Path) -> None:

@@ -153,7 +153,7 @@ def test_error_with_unprintable_event_trace_spares_the_daemon(guest: Guest) -> N
 
 def test_error_in_start_check_raises_the_alarm(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(OverwriteCheck, "probe_for_boot", bug)
-    guest.engine.control.send(m.StartRequest(INFO.uuid, (), "", False, 0, {}))
+    guest.engine.control.send(m.StartRequest(INFO.uuid, (), content={}))
     until(lambda: guest.secondary.domain()["internal_error"], "the alarm")
 
 

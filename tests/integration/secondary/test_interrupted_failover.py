@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Copy
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util import codec
@@ -156,7 +156,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
     scene.protect_and_die(point)
     assert scene.fences() == (point != "secondary.fencing")
     record = OwnershipStore(scene.folder).load(UUID)
-    assert (record.owner, record.promoted) == (Side.PEER, False)
+    assert (record.copy, record.promoted) == (Copy.STALE, False)
     with scene.restarted() as secondary:
         domain = wait_alarm(secondary, SecondaryState.FAILOVER_INTERRUPTED)
         assert f"Epoch {EPOCH}" in problem_text(domain["reason"])

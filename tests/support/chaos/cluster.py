@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.ha.term import TermRecord
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
@@ -57,7 +57,7 @@ def log_line(text: str) -> None:
     sys.stderr.write(f"{time.strftime('%H:%M:%S', time.gmtime())}.{int(time.time() % 1 * 1000):03} {text}\n")
 
 
-def record_history(etcd: EtcdCluster, bundle: Path) -> dict[str, list[ClusterRecord]]:
+def record_history(etcd: EtcdCluster, bundle: Path) -> dict[str, list[TermRecord]]:
     """Return every record that each guest has had, by UUID. etcd must have a quorum."""
     flags = (f"--cacert={bundle}/ca.crt", f"--cert={bundle}/client.crt", f"--key={bundle}/client.key")
     etcdctl = ("etcdctl", f"--endpoints={etcd.endpoints}", *flags, "--write-out=json")
@@ -71,7 +71,7 @@ def record_history(etcd: EtcdCluster, bundle: Path) -> dict[str, list[ClusterRec
         for entry in (event["kv"] for line in watch.stdout for event in json.loads(line)["Events"]):
             key = base64.b64decode(entry["key"]).decode()
             if key.endswith("/record"):
-                records[key.split("/")[-2]].append(codec.loads(ClusterRecord, base64.b64decode(entry["value"])))
+                records[key.split("/")[-2]].append(codec.loads(TermRecord, base64.b64decode(entry["value"])))
             if entry["mod_revision"] >= last:
                 break
         watch.kill()
@@ -165,7 +165,7 @@ class Cluster(Closing):
             found += (f"{guest.name}: {text}" for text in texts)
         return found
 
-    def records(self) -> dict[str, list[ClusterRecord]]:
+    def records(self) -> dict[str, list[TermRecord]]:
         return record_history(self.etcd, self._bundle)
 
     def close(self) -> None:

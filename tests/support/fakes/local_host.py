@@ -15,9 +15,10 @@ from checkpointd.cluster.reports import (
     HostReport,
     ReplicaReport,
     ReplicaState,
+    StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
-from checkpointd.ha.cluster_record import Cause, HostId, StoredRecord
+from checkpointd.ha.term import Cause, HostId
 from checkpointd.util.problem import Problem
 
 

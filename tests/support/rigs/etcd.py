@@ -11,7 +11,7 @@ from checkpointd.admin.cluster import certificates
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.membership import CLIENT_FILES, Membership
 from checkpointd.cluster.schema import Guest, GuestSpec, Host, Identity
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from deploy.demos.etcd import EtcdCluster, Member
@@ -84,4 +84,4 @@ def example_guest(number: int, owner: Host, standby: Host | None = None, term: i
     info = DomainInfo(
         f"00000000-0000-0000-0000-{number:012}", number, f"web{number}", 16, 16, "embedded", HostIdentity("boot", 1, 1)
     )
-    return Guest(GuestSpec(info=info), ClusterRecord(term, owner.id, standby.id if standby else None, Cause.STANDBY))
+    return Guest(GuestSpec(info=info), TermRecord(term, owner.id, standby.id if standby else None, Cause.STANDBY))

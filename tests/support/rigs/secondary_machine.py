@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 
@@ -36,8 +36,8 @@ def feed(secondary: SecondaryMachine, *events: ev.SecondaryEvent) -> list[ev.Ins
     for event in events:
         out = secondary.handle(event)
         for step in out:
-            if isinstance(step, ev.StoreTerm) and step.owner is Side.PEER:
-                out = [*out, *secondary.handle(ev.TermStored(step.term, step.owner))]
+            if isinstance(step, ev.StoreTerm) and step.copy is Copy.STALE:
+                out = [*out, *secondary.handle(ev.TermStored(step.term, step.copy))]
     return out
 
 
@@ -92,7 +92,7 @@ def promoting() -> SecondaryMachine:
 
 def active() -> SecondaryMachine:
     secondary = promoting()
-    feed(secondary, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
+    feed(secondary, ev.TermStored(2, Copy.CURRENT), ev.GuestStarted(7))
     assert state(secondary) is SecondaryState.ACTIVE
     return secondary
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from checkpointd.daemon.control import send_command
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -142,7 +142,7 @@ def interrupt(directory: Path, point: str, victim: str) -> str:
         if victim == ENGINE and source.domain is not None:
             source.protect(target)
         # The only copy of the memory is lost with a host that may have run the guest. It then boots from its disk.
-        booted = victim == TARGET and target.record.owner is Side.LOCAL and target.record.promoted
+        booted = victim == TARGET and target.record.copy is Copy.CURRENT and target.record.promoted
         booted = booted and not target.record.never_ran
         # A guest that was being returned has no other memory than that on the source.
         rebooted = victim == SOURCE and point in RELINQUISH_POINTS
@@ -153,7 +153,7 @@ def interrupt(directory: Path, point: str, victim: str) -> str:
         if booted:
             target.boot(address, disk)
         if rebooted:
-            until(lambda: target.record.owner is Side.PEER and target.record.secondary is None, "the relinquishment")
+            until(lambda: target.record.copy is Copy.STALE and not target.record.has_replica, "the relinquishment")
             source.boot(address, disk)
 
         assert client.get("saved").value == "on disk"

@@ -11,7 +11,8 @@ from checkpointd.cluster.machine import actions, reconciler
 from checkpointd.cluster.reports import DomainState
 from checkpointd.ha import start_rules
 from checkpointd.ha.fencing.base import FenceResult
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.term import TermRecord
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
 from checkpointd.secondary.guest.fencer import Fencer
@@ -53,13 +54,13 @@ def release_output_before_the_ack(patch: pytest.MonkeyPatch) -> None:
 
 def omit_the_term_of_a_failover(patch: pytest.MonkeyPatch) -> None:
     """The record gets the new owner, but keeps the old term."""
-    original = Fencer.store_term
+    original = Ownership.adopted
 
-    def store_term(self: Fencer, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
-        result = original(self, replace(step, term=step.term - 1) if step.owner is Side.LOCAL else step)
-        return replace(result, term=step.term) if isinstance(result, ev.TermStored) else result
+    def adopted(self: Ownership, record: TermRecord) -> Ownership:
+        new = original(self, record)
+        return replace(new, term=self.term) if self.has_claim else new
 
-    patch.setattr(Fencer, "store_term", store_term)
+    patch.setattr(Ownership, "adopted", adopted)
 
 
 def omit_the_term_of_a_session(patch: pytest.MonkeyPatch) -> None:
@@ -67,8 +68,8 @@ def omit_the_term_of_a_session(patch: pytest.MonkeyPatch) -> None:
     original = Fencer.store_term
 
     def store_term(self: Fencer, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
-        skipped = step.owner is Side.PEER and step.term > 1
-        return ev.TermStored(step.term, step.owner) if skipped else original(self, step)
+        skipped = step.copy is Copy.STALE and step.term > 1
+        return ev.TermStored(step.term, step.copy) if skipped else original(self, step)
 
     patch.setattr(Fencer, "store_term", store_term)
 
@@ -95,7 +96,7 @@ def forget_claim_at_restart(patch: pytest.MonkeyPatch) -> None:
         return ClusterMachine(policy, without_claim(record))
 
     def without_claim(record: Ownership) -> Ownership:
-        return replace(record, cluster=record.cluster and replace(record.cluster, intent=0))
+        return replace(record, intent=0)
 
     patch.setattr(cluster, "ClusterMachine", machine)
     patch.setattr(cluster, "admits", lambda record, key, term: admits(without_claim(record), key, term))

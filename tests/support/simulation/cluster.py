@@ -17,18 +17,19 @@ from checkpointd.cluster.reports import (
     HostReport,
     ReplicaReport,
     ReplicaState,
+    StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, GuestSpec
 from checkpointd.ha import permits, start_rules
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
-from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress
+from checkpointd.ha.ownership import Copy, Lineage, Ownership, PeerAddress
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.secondary.guest import claims
 from checkpointd.secondary.machine import ClusterMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
-from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
@@ -59,7 +60,7 @@ class Cluster(World):
         self.hosts = [ClusterHost(self, name) for name in "abc"]
         first, second, _ = self.hosts
         spec = GuestSpec(info=first.describe_new_domain(), preferred_standby=second.id)
-        record = ClusterRecord(1, first.id, None, Cause.PROTECT)
+        record = TermRecord(1, first.id, None, Cause.PROTECT)
         self.etcd = Etcd(self, [host.member for host in self.hosts], spec, record)
         self.guest_was_shut_down = False
         self.start()
@@ -153,7 +154,7 @@ class ClusterHost(Host):
         return problem.code if problem else None
 
     def promotable_replica(self) -> Data | None:
-        term, stored = self.world.etcd.record.term, self.store.durable.cluster
+        term, stored = self.world.etcd.record.term, StoredRecord.of(self.store.durable)
         if stored and stored.has_claim and stored.record.term == term:
             return self.disk  # the compare-and-swap may still be applied, even if the secondary has died
         hello = self.secondary.connections.hello if self.secondary else None
@@ -161,14 +162,20 @@ class ClusterHost(Host):
 
     def update(self, change: Callable[[Ownership], Ownership]) -> Ownership:
         """Also change the permit, as ha/permits.py does."""
-        term = self.record.cluster_term
+        old = self.record
         try:
             return super().update(change)
         finally:
-            self._permit = permits._may_have_permit(self.record) and (self._permit or self.record.cluster_term != term)
+            self._permit = permits._may_have_permit(self.record) and (
+                self._permit or self.record.is_past(old.arbiter, old.term)
+            )
 
     def check_boot(self) -> Problem | None:
-        return start_rules.no_permit(self.record) if self.record.cluster and not self._permit else super().check_boot()
+        return (
+            start_rules.no_permit(self.record)
+            if self.record.arbiter is ArbiterKind.CLUSTER and not self._permit
+            else super().check_boot()
+        )
 
     def run_domain(self, info: DomainInfo, memory: Data | None, how: str) -> None:
         super().run_domain(info, memory, how)
@@ -217,8 +224,8 @@ class ClusterHost(Host):
         if domain:
             state = DomainState.PAUSED if domain.held else DomainState.RUNNING
         guest = GuestReport(
-            stored=record.cluster,
-            restored=record.owner is None,
+            stored=StoredRecord.of(record),
+            restored=record.copy is Copy.UNKNOWN,
             permitted=self._permit,
             never_ran=record.never_ran,
             has_volumes=bool(record.volumes),
@@ -230,7 +237,7 @@ class ClusterHost(Host):
             replica=self.secondary.report() if self.secondary else None,
         )
         ready = self.secondary is not None and not self.secondary.is_frozen
-        return HostReport(secondary_ready=ready, guests={UUID: guest} if record.cluster or domain else {})
+        return HostReport(secondary_ready=ready, guests={UUID: guest} if guest.stored or domain else {})
 
     def _engine_report(self) -> EngineReport | None:
         if (engine := self.engine) is None:
@@ -248,9 +255,11 @@ class ClusterHost(Host):
                 self.update(lambda old: old.with_intent(term))
             case a.Adopt(_, record, peer):
                 self._forget_end(record)
-                self.update(lambda old: old.adopted(self.id, record, PeerAddress(peer.name, 1) if peer else None))
+                self.update(
+                    lambda old: old.adopted_in_cluster(self.id, record, PeerAddress(peer.name, 1) if peer else None)
+                )
             case a.Unmanage():
-                self.update(Ownership.unmanaged)
+                self.update(Ownership.left_cluster)
             case a.StartEngine() if domain and not engine:
                 assert self.record.peer is not None, "the record names a standby"
                 self.engine = primary.Engine(self, PRIMARY_POLICY, self.record.peer)
@@ -276,7 +285,7 @@ class ClusterHost(Host):
                 return self.secondary.command(action) if self.secondary else TIMEOUT
         return None
 
-    def _forget_end(self, record: ClusterRecord) -> None:
+    def _forget_end(self, record: TermRecord) -> None:
         if record.owner != self.id or record.cause is not Cause.STANDBY:
             self._end = None
 
@@ -288,8 +297,10 @@ class ClusterSecondary(secondary.Secondary):
 
     def __init__(self, host: ClusterHost) -> None:
         # The product creates the machine with the first record. One that has no role in term 0 is equally idle.
-        stored = host.record.cluster or StoredRecord(host.id, ClusterRecord(0, "", None, Cause.PROTECT))
-        super().__init__(host, ClusterMachine(secondary.POLICY, replace(host.record, cluster=stored)))
+        record = host.record
+        if record.arbiter is ArbiterKind.PAIR:
+            record = replace(record, arbiter=ArbiterKind.CLUSTER, standby=None)
+        super().__init__(host, ClusterMachine(secondary.POLICY, record))
 
     def report(self) -> ReplicaReport | None:
         if self.is_frozen:
@@ -304,7 +315,7 @@ class ClusterSecondary(secondary.Secondary):
             self.call(lambda: self._command_late(action))
             return TIMEOUT
         if isinstance(action, a.Promote):
-            host.update(lambda old: old.adopted(host.id, action.record, None))
+            host.update(lambda old: old.adopted(action.record))
         elif isinstance(action, a.CancelPromotion):
             host.update(Ownership.promotion_cancelled)
         self.handle(ev.RecordLoaded(host.record))
@@ -316,9 +327,9 @@ class ClusterSecondary(secondary.Secondary):
         with suppress(OwnershipError, StateError):
             self.command(action)
 
-    def objection(self, key: str, source: Lineage, term: int) -> Problem | None:
+    def objection(self, key: str, source: Lineage, arbiter: ArbiterKind, term: int) -> Problem | None:
         self.handle(ev.RecordLoaded(self.host.record))
-        refusal = super().objection(key, source, term)
+        refusal = super().objection(key, source, arbiter, term)
         if refusal is None and admits(self.host.record, key, term):
             self.handle(ev.BootPermitted(term))
         return refusal

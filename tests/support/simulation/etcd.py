@@ -8,14 +8,14 @@ from typing import Any
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
-from checkpointd.ha.cluster_record import ClusterRecord
+from checkpointd.ha.term import TermRecord
 from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import LATENCY, EventLoop
 from tests.support.simulation.host import UUID
 
 
 class Etcd:
-    def __init__(self, loop: EventLoop, hosts: list[Host], spec: GuestSpec, record: ClusterRecord) -> None:
+    def __init__(self, loop: EventLoop, hosts: list[Host], spec: GuestSpec, record: TermRecord) -> None:
         self._loop = loop
         self.hosts, self.spec, self.history = {host.id: host for host in hosts}, spec, [record]
         self.frozen: Problem | None = None
@@ -24,7 +24,7 @@ class Etcd:
         self.pending = 0  # compare-and-swaps that were sent, and are not applied yet
 
     @property
-    def record(self) -> ClusterRecord:
+    def record(self) -> TermRecord:
         return self.history[-1]
 
     def read(self) -> ClusterState:
@@ -33,10 +33,10 @@ class Etcd:
     def edit_spec(self, **changes: Any) -> None:
         self.spec = replace(self.spec, **changes)
 
-    def restore(self, record: ClusterRecord) -> None:
+    def restore(self, record: TermRecord) -> None:
         self.history.append(record)
 
-    def matches(self, old: ClusterRecord) -> bool:
+    def matches(self, old: TermRecord) -> bool:
         return old == self.record
 
     def write(self, action: a.CompareAndSwap | a.UpdateSpec | a.Freeze, applied: Callable[[], object]) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, Lineage, Ownership
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, identity_of
@@ -69,7 +69,7 @@ class Store(OwnershipStore):
             host.world.log(f"{host}: a write of the record fails")
             raise StateError("The record cannot be written.")
         self.record = self.durable = new
-        if new.owner is Side.LOCAL and new.generations[-1:] != old.generations[-1:] and new.term != old.term:
+        if new.copy is Copy.CURRENT and new.generations[-1:] != old.generations[-1:] and new.term != old.term:
             host.world.publish(f"{host}: owner in term {new.term}")
         return new
 
@@ -168,7 +168,7 @@ class Host(ABC):
         info, failover = self.describe_new_domain(), self.record.failover
         failover = failover and replace(failover, phase=FailoverPhase.FINISHED, booted=True)
         try:
-            self.update(lambda old: replace(self.started(old, info), secondary=None, failover=failover))
+            self.update(lambda old: replace(self.started(old, info), replicated=False, failover=failover))
         except StateError as error:
             return Problem("state", str(error))
         self.run_domain(info, self.disk, "boots")
@@ -189,7 +189,7 @@ class Host(ABC):
         if secondary is None:
             return UNREACHABLE
         secondary.drain()
-        return secondary.objection(self.name, Lineage(self.record.generations), self.record.cluster_term)
+        return secondary.objection(self.name, Lineage(self.record.generations), self.record.arbiter, self.record.term)
 
     def connect(self, name: str) -> Secondary | None:
         """Return that host's secondary if it accepts a connection from here."""

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from checkpointd.ha.fencing.base import FenceResult, NoFence
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, FailoverPhase, FailoverRecord, Ownership, PeerAddress, Side
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, FailoverPhase, FailoverRecord, Ownership, PeerAddress
 from checkpointd.primary.fencer import RECONNECT_NS
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
@@ -270,7 +270,7 @@ class PairSecondary(secondary.Secondary):
                 self.fencer_thread.submit(lambda: self.post(self.fencer.probe(attempt, self._contact_ns())))
             case ev.FencePeer() | ev.RequireOverride():
                 self._fence(step)
-            case ev.StoreTerm(owner=Side.LOCAL):
+            case ev.StoreTerm(copy=Copy.CURRENT):
                 self.after_sync(lambda: self.fencer.store_term(step))
             case ev.StoreTerm():
                 self.fencer_thread.submit(lambda: self.post(self.fencer.store_term(step)))

@@ -6,12 +6,13 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import Ownership, PeerAddress, Side
+from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.policy import PrimaryPolicy
 from checkpointd.primary.machine.scheduler import Fixed
+from checkpointd.primary.managed import cluster_term
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
@@ -89,7 +90,7 @@ class Engine(Process):
             host.store.reserve_epochs(UUID).start,
             self.loop.now,
             buffering=domain.buffering,
-            replicated=before.secondary is Side.PEER,
+            replicated=before.replicated,
             unprotected=unprotected,
             term=self.term,
             handed_over=handed_over,
@@ -124,7 +125,7 @@ class Engine(Process):
         machine, info, generations = self.machine, self.domain.info, self._record.generations
         self.host.world.oracles.on_term_used(self.host, self.term)
         self._hello = m.Hello(
-            session, self.term, info, 1, b"", b"", machine.epoch, resume, generations, machine.policy.managed
+            session, self.term, info, 1, b"", b"", machine.epoch, resume, generations, self._record.arbiter
         )
         self._hello_due_ns = 0
         self._refused = False
@@ -277,7 +278,7 @@ class Engine(Process):
         """Update the record as _store_exit() in primary/main.py does. Return False if the write fails."""
 
         def updated(record: Ownership) -> Ownership:
-            current = (record.domain, record.cluster_term) == (self._record.domain, self._record.cluster_term)
+            current = (record.domain, cluster_term(record)) == (self._record.domain, cluster_term(self._record))
             return status.apply_to(record) if current else record
 
         try:
@@ -297,12 +298,12 @@ class Supervisor(Process):
     def __init__(self, engine: Engine, message: m.EngineLost | m.Invalidate | m.End) -> None:
         super().__init__(engine.loop, "supervisor", engine.host.frozen)
         self._host, self._domain, self._hello, self._message = engine.host, engine.domain, engine._hello, message
-        self._cluster_term = engine._record.cluster_term
+        self._cluster_term = cluster_term(engine._record)
         self._connection = Connection(engine.host, self, engine._connection.address, self._receive)
 
     def _is_replaced(self) -> bool:
         host = self._host
-        return bool(host.engine) or host.supervisor is not self or host.record.cluster_term != self._cluster_term
+        return bool(host.engine) or host.supervisor is not self or cluster_term(host.record) != self._cluster_term
 
     def tick(self) -> None:
         if self._is_replaced():

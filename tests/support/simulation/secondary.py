@@ -12,14 +12,14 @@ from typing import NamedTuple, cast
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
-from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.secondary.guest.context import ServerLink
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.failure_detector import FailureDetector
-from checkpointd.util.domain_info import HostIdentity, identity_of
+from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
@@ -66,11 +66,13 @@ class Secondary(Process):
 
     # ------------------------------------------------------------ messages
 
-    def objection(self, key: str, source: Lineage, term: int) -> Problem | None:
+    def objection(self, key: str, source: Lineage, arbiter: ArbiterKind, term: int) -> Problem | None:
         """Reply to the start gate of the host with this key."""
         host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
         disks = compare(host.record, [host.probe], source, {})
-        return start_rules.objection(host.record, disks, running=host.domain is not None, replica=replica, term=term)
+        return start_rules.objection(
+            host.record, disks, running=host.domain is not None, replica=replica, arbiter=arbiter, term=term
+        )
 
     def send(self, peer: Peer, message: object, *, session: int, term: int) -> None:
         """The part of ServerLink that the product's classes use here."""
@@ -195,7 +197,7 @@ class Secondary(Process):
 
     def _open_disks(self, peer: Peer, hello: m.Hello) -> ev.SessionEvent:
         host, probe, source = self.host, self.host.probe, Lineage(hello.generations, identity_of(hello.info))
-        if host.record.cluster_term != (hello.term if hello.managed else 0):
+        if host.record.is_past(hello.arbiter, hello.term):
             return ev.DisksUnusable(hello.session, "The ownership has changed.")
         comparison = compare(host.record, [probe], source, {})
         if refusal := start_rules.may_overwrite(host.record, [probe], comparison, created=True):
@@ -221,7 +223,7 @@ class Secondary(Process):
     def _drop(self, *, keep_pages: bool) -> None:
         self._memory = None
         self.has_volume_open &= keep_pages
-        if not keep_pages and self.host.record.secondary is Side.LOCAL:
+        if not keep_pages and self.host.record.has_replica:
             with suppress(StateError):
                 self.host.update(Ownership.without_replica)
 

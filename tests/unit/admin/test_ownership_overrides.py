@@ -15,7 +15,7 @@ from checkpointd.admin import ownership_overrides
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, Side, VolumeContent
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership, VolumeContent
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.secondary.disk import DirectFile, Write
@@ -80,7 +80,7 @@ def test_standalone_running_guest_stores_a_later_term_before_output_opens(host: 
     opened: list[Ownership] = []
     hypervisor.domains, hypervisor.unblock_output = lambda: [INFO], lambda _: opened.append(host.record)
     assert "unprotected" in standalone(host).result
-    assert [(record.term, record.secondary) for record in opened] == [(1 + OVERRIDE_TERM_STEP, None)]
+    assert [(record.term, record.replicated) for record in opened] == [(1 + OVERRIDE_TERM_STEP, False)]
 
 
 def test_standalone_output_that_failed_to_open_opens_on_retry(host: OwnedHost, hypervisor: Mock) -> None:
@@ -199,7 +199,7 @@ def test_promote_disks_inherits_only_from_a_final_replica(host: OwnedHost, *, fi
     with host.replica(WRITE):
         host.change(lambda old: old.without_replica(final=final))
     report = ownership_overrides.promote_disks(host.guest, host.state_dir)
-    assert (host.record.owner, host.record.term) == (Side.LOCAL, 1 + OVERRIDE_TERM_STEP)
+    assert (host.record.copy, host.record.term) == (Copy.CURRENT, 1 + OVERRIDE_TERM_STEP)
     assert ("first" in host.record.generations) == final
     assert ("checkpointd discard" in report.result) == ("also acknowledged ones" in report.data) == (not final)
 
@@ -267,7 +267,7 @@ def test_promote_disks_holds_the_volumes_until_the_record_has_changed(
 
     monkeypatch.setattr(host.records, "update", checked)
     ownership_overrides.promote_disks(host.guest, host.state_dir)
-    assert host.record.owner is Side.LOCAL
+    assert host.record.copy is Copy.CURRENT
 
 
 # -------------------------------------------------------------------- discard, and volumes
@@ -312,7 +312,7 @@ def test_discard_after_a_forced_failover_is_not_advised_by_the_earlier_split_bra
 
 def test_assign_under_another_name_does_not_admit_a_modified_volume(host: OwnedHost) -> None:
     host.protect()
-    host.change(lambda old: replace(old, secondary=None))
+    host.change(lambda old: replace(old, replicated=False))
     os.truncate(host.image, SIZE // 2)
     os.utime(host.image, (0, 0))
     (link := host.state_dir / "link").symlink_to(host.image)

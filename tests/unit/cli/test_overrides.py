@@ -18,7 +18,7 @@ from checkpointd.cli import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
-from checkpointd.ha.ownership import Side, VolumeContent
+from checkpointd.ha.ownership import Copy, VolumeContent
 from checkpointd.util.errors import DaemonError, OwnershipError, UsageError
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
@@ -40,7 +40,7 @@ class Shell(OwnedHost):
     def __init__(self, directory: Path, stack: ExitStack, capsys: pytest.CaptureFixture[str]) -> None:
         super().__init__(directory)
         self._stack, self._capsys = stack, capsys
-        self.commands: list[tuple[str, bool | None, Side | None]] = []  # command, `replica`, and the owner at that time
+        self.commands: list[tuple[str, bool | None, Copy | None]] = []  # command, `replica`, and the owner at that time
         self.refuses = False
         self.output = ""
 
@@ -49,7 +49,7 @@ class Shell(OwnedHost):
             assert guest == WEB
             if self.refuses:
                 raise OwnershipError("it is in use")
-            self.commands.append((command, replica, self.record.owner))
+            self.commands.append((command, replica, self.record.copy))
             return 8_000_000_000
 
         listed = [domain | {"host_dir": str(self.state_dir)} for domain in domains]
@@ -121,7 +121,7 @@ def test_failover_from_disks_promotes_only_after_the_secondary_has_released_them
     assert shell.run("failover", "web", "--force") != 0
     shell.refuses = False
     assert shell.run("failover", "web", "--force") == 0
-    assert (shell.commands, shell.record.owner) == ([("evict", False, Side.PEER)], Side.LOCAL)
+    assert (shell.commands, shell.record.copy) == ([("evict", False, Copy.STALE)], Copy.CURRENT)
 
 
 def test_override_on_the_wrong_host_names_the_right_command(shell: Shell) -> None:
@@ -167,4 +167,4 @@ def test_discard_on_a_secondary_drops_the_replica_of_memory(shell: Shell) -> Non
     shell.daemon("secondary", WAITS)
     assert shell.run("discard", "web", "--yes") == 0
     assert "the replica of its memory, epoch 7" in shell.output
-    assert shell.commands == [("evict", True, Side.PEER)]
+    assert shell.commands == [("evict", True, Copy.STALE)]

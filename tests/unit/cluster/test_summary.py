@@ -20,6 +20,7 @@ from checkpointd.cluster.reports import (
     HostReport,
     ReplicaReport,
     ReplicaState,
+    StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestState, Health, summarize
@@ -31,7 +32,7 @@ from checkpointd.daemon.status import (
     ReplicaStatus,
     SecondaryVmStatus,
 )
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.colo import problems as colo_problems
 from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
@@ -47,7 +48,7 @@ def host(name: str) -> Host:
 
 
 ALPHA, BETA = host("alpha"), host("beta")
-RECORD = ClusterRecord(2, ALPHA.id, BETA.id, Cause.STANDBY)
+RECORD = TermRecord(2, ALPHA.id, BETA.id, Cause.STANDBY)
 ALONE = RECORD.next(ALPHA.id, None, Cause.STANDBY)
 QUORUM = EtcdSummary(quorum=True, members=3)
 NO_QUORUM = EtcdSummary(quorum=False, members=3, error="No member responds.")
@@ -70,7 +71,7 @@ def summary(
     alpha: GuestReport | None = PROTECTING,
     beta: GuestReport | None = STANDING_BY,
     *,
-    record: ClusterRecord = RECORD,
+    record: TermRecord = RECORD,
     etcd: EtcdSummary = QUORUM,
     frozen: Problem | None = None,
     statuses: tuple[GuestStatus, ...] = (),

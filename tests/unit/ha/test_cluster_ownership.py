@@ -10,18 +10,18 @@ import pytest
 
 from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import permits, start_gate, start_rules
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe, compare
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, PeerAddress, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import Copy, FailoverPhase, Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import GENERATIONS_MAX
+from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 from checkpointd.util.errors import OwnershipError
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-FIRST = ClusterRecord(1, "a", None, Cause.PROTECT)
+FIRST = TermRecord(1, "a", None, Cause.PROTECT)
 PAIRED = FIRST.next("a", "b", Cause.STANDBY)
 ALONE = PAIRED.next("a", None, Cause.STANDBY)
 WON = PAIRED.next("b", None, Cause.FAILOVER)
@@ -36,14 +36,14 @@ def volume(content: VolumeContent) -> list[VolumeRecord]:
 
 def hosts() -> tuple[Ownership, Ownership]:
     """Return the records of the owner and the standby of PAIRED, while the guest is protected."""
-    a = Ownership(UUID).started("a1", volume(VolumeContent.GUEST), inherit=True).adopted("a", FIRST, None)
-    a = a.adopted("a", PAIRED, PeerAddress("b")).protected_by(PeerAddress("b"), ["xvda"])
-    b = Ownership(UUID).adopted("b", PAIRED, PeerAddress("a"))
+    a = Ownership(UUID).started("a1", volume(VolumeContent.GUEST), inherit=True).adopted_in_cluster("a", FIRST, None)
+    a = a.adopted_in_cluster("a", PAIRED, PeerAddress("b")).protected_by(PeerAddress("b"), ["xvda"])
+    b = Ownership(UUID).adopted_in_cluster("b", PAIRED, PeerAddress("a"))
     return a, b.standing_by("a", Lineage(a.generations, a.domain), volume(VolumeContent.REPLICA))
 
 
 def promoted(standby: Ownership) -> Ownership:
-    return standby.claimed(PAIRED.term, 7).adopted("b", WON, None)
+    return standby.claimed(PAIRED.term, 7).adopted_in_cluster("b", WON, None)
 
 
 def overwrite(target: Ownership, source: Ownership) -> str | None:
@@ -63,34 +63,33 @@ def gate(record: Ownership, start: StartAttempt = BOOT) -> str | None:
 def test_adopted_same_record_changes_nothing_and_earlier_one_is_refused() -> None:
     _, b = hosts()
     claimed = b.claimed(PAIRED.term, 7)
-    assert claimed.adopted("b", PAIRED, None) == claimed
+    assert claimed.adopted_in_cluster("b", PAIRED, None) == claimed
     for obsolete in (FIRST, replace(PAIRED, standby="c")):
         with pytest.raises(OwnershipError, match="already in term 2"):
-            claimed.adopted("b", obsolete, None)
+            claimed.adopted_in_cluster("b", obsolete, None)
 
 
 def test_won_claim_may_overwrite_former_owner_but_not_the_reverse() -> None:
     a, b = hosts()
-    a, b = a.adopted("a", WON, None), promoted(b)
-    assert (b.term, b.owner, b.never_ran) == (WON.term, Side.LOCAL, True)
+    a, b = a.adopted_in_cluster("a", WON, None), promoted(b)
+    assert (b.term, b.copy, b.never_ran) == (WON.term, Copy.CURRENT, True)
     assert gate(a) == RefusalCode.NOT_OWNER
     assert (overwrite(a, b), overwrite(b, a)) == (None, RefusalCode.SPLIT_BRAIN)
 
 
 def test_lost_claim_is_cleared_and_volumes_stay_as_basis() -> None:
     a, b = hosts()
-    a, b = a.adopted("a", ALONE, None), b.claimed(PAIRED.term, 7).adopted("b", ALONE, None)
-    assert b.cluster is not None
-    assert (b.cluster.has_claim, b.failover, b.replicas) == (False, None, {"xvda": PROBE.path})
-    assert (a.secondary, overwrite(b, a)) == (None, None)
+    a, b = a.adopted_in_cluster("a", ALONE, None), b.claimed(PAIRED.term, 7).adopted_in_cluster("b", ALONE, None)
+    assert (b.has_claim, b.failover, b.replicas) == (False, None, {"xvda": PROBE.path})
+    assert (a.replicated, overwrite(b, a)) == (False, None)
 
 
 @pytest.mark.parametrize("saw_failover", [True, False])
 def test_relinquished_failover_leaves_no_generation(saw_failover: bool) -> None:
     a, standby = hosts()
     b = promoted(standby).started("incoming", volume(VolumeContent.GUEST), inherit=True)  # as Xen's gate does
-    b = b.promotion_cancelled().adopted("b", RETURNED, None)
-    a = (a.adopted("a", WON, None) if saw_failover else a).adopted("a", RETURNED, None)
+    b = b.promotion_cancelled().adopted_in_cluster("b", RETURNED, None)
+    a = (a.adopted_in_cluster("a", WON, None) if saw_failover else a).adopted_in_cluster("a", RETURNED, None)
     assert (b.generations, b.volumes) == (standby.generations, standby.volumes)
     assert (gate(a), a.domain, overwrite(b, a)) == (None, "a1", None)
 
@@ -102,7 +101,10 @@ def test_guest_that_may_have_run_is_not_cancelled_and_keeps_its_generation() -> 
     b = replace(b, failover=replace(b.failover, phase=FailoverPhase.FINISHED))
     with pytest.raises(OwnershipError, match="may have run"):
         b.promotion_cancelled()
-    assert overwrite(b.adopted("b", RETURNED, None), a.adopted("a", RETURNED, None)) == RefusalCode.SPLIT_BRAIN
+    assert (
+        overwrite(b.adopted_in_cluster("b", RETURNED, None), a.adopted_in_cluster("a", RETURNED, None))
+        == RefusalCode.SPLIT_BRAIN
+    )
 
 
 @pytest.mark.parametrize("cause", list(Cause))
@@ -110,23 +112,23 @@ def test_restored_or_discarded_record_stays_unbootable_in_any_role(cause: Cause)
     a, b = hosts()
     claimed = b.claimed(PAIRED.term, 7)
     for host, record in (("a", a.restored()), ("b", claimed.restored()), ("b", claimed.discarded())):
-        assert gate(record.adopted(host, ClusterRecord(3, host, None, cause), None))
-        other = record.adopted(host, ClusterRecord(3, "c", None, Cause.FAILOVER), None)
-        assert gate(other.adopted(host, ClusterRecord(4, host, None, cause), None))
+        assert gate(record.adopted_in_cluster(host, TermRecord(3, host, None, cause), None))
+        other = record.adopted_in_cluster(host, TermRecord(3, "c", None, Cause.FAILOVER), None)
+        assert gate(other.adopted_in_cluster(host, TermRecord(4, host, None, cause), None))
 
 
 @pytest.mark.parametrize("cause", list(Cause))
 def test_standby_without_claim_named_as_owner_is_unbootable(cause: Cause) -> None:
-    assert gate(hosts()[1].without_replica().adopted("b", replace(WON, cause=cause), None))
+    assert gate(hosts()[1].without_replica().adopted_in_cluster("b", replace(WON, cause=cause), None))
 
 
 def test_removed_record_named_as_owner_is_unbootable() -> None:
-    assert gate(Ownership(UUID).adopted("a", ALONE, None)) == RefusalCode.RESTORED
+    assert gate(Ownership(UUID).adopted_in_cluster("a", ALONE, None)) == RefusalCode.RESTORED
 
 
 def test_first_record_is_refused_while_secondary_of_pair_may_have_replica() -> None:
     with pytest.raises(OwnershipError, match="may have a replica"):
-        Ownership(UUID).protected_by(PeerAddress("b"), []).adopted("a", FIRST, None)
+        Ownership(UUID).protected_by(PeerAddress("b"), []).adopted_in_cluster("a", FIRST, None)
 
 
 def test_intent_and_claim_require_role_and_term() -> None:
@@ -142,17 +144,20 @@ def test_intent_and_claim_require_role_and_term() -> None:
 def test_unmanaged_is_refused_with_claim_and_leaves_other_copies_unbootable() -> None:
     _, b = hosts()
     with pytest.raises(OwnershipError, match="stays in the cluster"):
-        b.claimed(PAIRED.term, 7).unmanaged()
-    left = b.without_replica(final=True).adopted("b", ALONE, None).unmanaged()
-    assert (left.cluster, gate(left), left.volumes[0].content) == (None, RefusalCode.NOT_OWNER, VolumeContent.REPLICA)
+        b.claimed(PAIRED.term, 7).left_cluster()
+    left = b.without_replica(final=True).adopted_in_cluster("b", ALONE, None).left_cluster()
+    assert (left.arbiter, gate(left), left.volumes[0].content) == (
+        ArbiterKind.PAIR,
+        RefusalCode.NOT_OWNER,
+        VolumeContent.REPLICA,
+    )
 
 
 def after_many_terms(owner: Ownership) -> Ownership:
     """Return the owner's record after more terms than it lists generations."""
     for _ in range(GENERATIONS_MAX + 1):
-        assert owner.cluster is not None
-        host = owner.cluster.host
-        owner = owner.adopted(host, owner.cluster.record.next(host, None, Cause.BOOT), None)
+        host = owner.host
+        owner = owner.adopted_in_cluster(host, owner.term_record.next(host, None, Cause.BOOT), None)
     return owner
 
 
@@ -167,9 +172,9 @@ def test_host_absent_for_more_terms_than_generations_may_be_overwritten() -> Non
 @pytest.mark.parametrize("override", ["unrelated disks", "related disks", "replica"])
 def test_copies_that_an_override_has_separated_stay_a_split_brain_after_many_terms(override: str) -> None:
     a, b = hosts()
-    a = a.adopted("a", ALONE, None)
+    a = a.adopted_in_cluster("a", ALONE, None)
     if override == "replica":
-        b = b.claimed(PAIRED.term, 7).adopted("b", ClusterRecord(4, "b", None, Cause.FORCED), None)
+        b = b.claimed(PAIRED.term, 7).adopted_in_cluster("b", TermRecord(4, "b", None, Cause.FORCED), None)
     else:
         b = b.standalone(4, inherit=override == "related disks")
     assert overwrite(a, after_many_terms(b)) == overwrite(b, after_many_terms(a)) == RefusalCode.SPLIT_BRAIN
@@ -182,7 +187,9 @@ def test_standby_objects_only_to_claim_replica_or_later_term() -> None:
     _, b = hosts()
 
     def objection(record: Ownership, term: int, *, replica: bool = False) -> str | None:
-        problem = start_rules.objection(record, Comparison(Reason.UNRELATED), running=True, replica=replica, term=term)
+        problem = start_rules.objection(
+            record, Comparison(Reason.UNRELATED), running=True, replica=replica, arbiter=ArbiterKind.CLUSTER, term=term
+        )
         return problem.code if problem else None
 
     assert objection(b, 2) is None

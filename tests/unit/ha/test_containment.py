@@ -18,13 +18,14 @@ from checkpointd.devices.block.tracking.write_evidence import (
 )
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, Verdict, VolumeProbe, ancestry, compare, compare_memory, extents_of
-from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, Side, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import Copy, Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
+from tests.support.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SAMPLE = ExtentSample(4096, 512, crc=7)
 DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=VolumeEvidence(Integrity.INTACT, (SAMPLE,), ("ours",)))
 ENTRY = VolumeRecord(DISK.path, DISK.identity, VolumeContent.REPLICA, DISK.disk)
-RECORD = Ownership(WEB, 1, Side.PEER, generations=("a", "b"), domain="domain", volumes=(ENTRY,))
+RECORD = Ownership(WEB, 1, copy=Copy.STALE, generations=("a", "b"), domain="domain", volumes=(ENTRY,))
 SAME, LATER = Lineage(("a", "b"), "domain"), Lineage(("a", "b", "c"))
 
 
@@ -44,11 +45,11 @@ RECORDS = {
     "unbuffered output": (replace(labelled(VolumeContent.GUEST), unbuffered=True), UNKNOWN),
     "missing": (Ownership(WEB), UNKNOWN),
     "restored": (RECORD.restored(), UNKNOWN),
-    "corrupt": (Ownership(WEB, owner=None), UNKNOWN),
+    "corrupt": (Ownership(WEB, copy=Copy.UNKNOWN), UNKNOWN),
     "without generations": (replace(RECORD, generations=()), UNKNOWN),
     "only assigned": (labelled(VolumeContent.UNKNOWN), UNKNOWN),
     "of another disk": (replace(RECORD, volumes=(replace(ENTRY, disk="xvdb"),)), UNKNOWN),
-    "failed over": (RECORD.failed_over(2), DIVERGED),
+    "failed over": (failed_over(RECORD, 2), DIVERGED),
 }
 VOLUMES = {
     "intact": (DISK, CONTAINED),
@@ -77,7 +78,7 @@ CONTENTS = {
 
 
 def test_compare_all_combinations_of_evidence_permit_only_if_each_is_in_order() -> None:
-    owner = Ownership(WEB, 1, secondary=Side.PEER, peer=PeerAddress("beta", 7070))
+    owner = Ownership(WEB, 1, replicated=True, peer=PeerAddress("beta", 7070))
     for case in product(RECORDS, VOLUMES, SOURCES, CONTENTS):
         record, volume, source, content = RECORDS[case[0]], VOLUMES[case[1]], SOURCES[case[2]], CONTENTS[case[3]]
         faults = {each[1] for each in (record, volume, source, content)} - {CONTAINED}

@@ -16,7 +16,7 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError
@@ -24,6 +24,7 @@ from checkpointd.util.problem import Problem
 from tests.support import ROOT
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xenstore import FakeXenstore
+from tests.support.records import failed_over
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
 SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"
@@ -59,7 +60,7 @@ def test_admit_devices_of_one_domain_share_a_generation(host: OwnedHost, peer: M
     for disks in ({"xvda": host.image}, {"xvdb": data}, {}):
         start_gate.admit(host.records, WEB, "web", "next domain", disks)
     assert sorted(volume.disk for volume in host.record.volumes) == ["xvda", "xvdb"]
-    assert (host.record.generations[:-1], host.record.secondary, peer.call_count) == (before, None, 1)
+    assert (host.record.generations[:-1], host.record.replicated, peer.call_count) == (before, False, 1)
 
 
 def test_admit_peer_objects_prepares_and_stores_nothing(host: OwnedHost, peer: Mock) -> None:
@@ -76,7 +77,7 @@ def test_admit_secondary_not_listening_refuses_only_while_it_may_have_failed_ove
         host.protect(closed.getsockname()[1])
         with pytest.raises(OwnershipError, match=r"no secondary listens.*checkpointd standalone web --force"):
             host.boot()
-        host.change(lambda old: replace(old, secondary=None))
+        host.change(lambda old: replace(old, replicated=False))
         host.boot()
 
 
@@ -92,7 +93,7 @@ def test_admit_reboot_waits_until_the_replica_is_dropped(host: OwnedHost, peer: 
 def test_admit_session_that_begins_during_the_check_wins(host: OwnedHost) -> None:
     with pytest.raises(OwnershipError, match="is the secondary of web"):
         start_gate.admit(host.records, WEB, "web", "domain", {"xvda": host.image}, prepare=host.stand_by)
-    assert host.record.owner is Side.PEER
+    assert host.record.copy is Copy.STALE
 
 
 def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: OwnedHost) -> None:
@@ -100,7 +101,7 @@ def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: 
     with host.replica() as store:  # synced for the failover, and not handed over yet
         Baselines(host.state_dir, WEB).start_change_logs(store, {"xvda": host.image})
     failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.FEEDING, "boot")
-    host.change(lambda old: replace(old.failed_over(2), failover=failover))
+    host.change(lambda old: replace(failed_over(old, 2), failover=failover))
     host.boot()
     assert host.record.failover == replace(failover, phase=FailoverPhase.FINISHED, booted=True)
 
@@ -237,7 +238,7 @@ def hotplug(
 
 
 def test_hook_secondary_without_disks_fails_with_the_reason(host: OwnedHost) -> None:
-    host.change(lambda _: Ownership(WEB, 1, Side.PEER, Side.LOCAL))
+    host.change(lambda _: Ownership(WEB, 1, copy=Copy.STALE, has_replica=True))
     status, error = hotplug(host)
     assert status == "error"
     assert "checkpointd failover web --force" in error
@@ -261,13 +262,15 @@ def test_hook_nothing_to_decide_does_not_run_checkpointd(
     assert hotplug(host, command, name, program="exit 1") == ("connected", "")
 
 
-@pytest.mark.parametrize("owner", [Side.LOCAL, Side.PEER])
-def test_openvswitch_wrapper_runs_the_script_of_xen_only_for_the_owner(host: OwnedHost, owner: Side) -> None:
-    host.change(lambda _: Ownership(WEB, 1, owner, Side.LOCAL if owner is Side.PEER else None))
+@pytest.mark.parametrize("copy", [Copy.CURRENT, Copy.STALE])
+def test_openvswitch_wrapper_runs_the_script_of_xen_only_for_the_owner(host: OwnedHost, copy: Copy) -> None:
+    host.change(lambda _: Ownership(WEB, 1, copy=copy, has_replica=copy is Copy.STALE))
     scripts = host.state_dir / "scripts"
     (scripts / "vif-post.d").mkdir(parents=True)
     (scripts / "vif-post.d" / HOOK.name).symlink_to(HOOK)
     (scripts / "xen-hotplug-common.sh").write_text(VIF_SCRIPT.partition("hooks()")[0])
     script(scripts / "vif-openvswitch", 'xenstore-write "$XENBUS_PATH/hotplug-status" connected')
     wrapper = shutil.copy(HOOK.with_name("vif-openvswitch-checkpointd"), scripts)
-    assert hotplug(host, vif_script=f'exec bash {wrapper} "$@"')[0] == ("connected" if owner is Side.LOCAL else "error")
+    assert hotplug(host, vif_script=f'exec bash {wrapper} "$@"')[0] == (
+        "connected" if copy is Copy.CURRENT else "error"
+    )

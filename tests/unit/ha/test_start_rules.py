@@ -18,18 +18,19 @@ from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import Reason, VolumeProbe, compare
 from checkpointd.ha.ownership import (
     OVERRIDE_TERM_STEP,
+    Copy,
     FailoverPhase,
     FailoverRecord,
     Lineage,
     Ownership,
     PeerAddress,
-    Side,
     VolumeContent,
     VolumeRecord,
 )
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem
+from tests.support.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=INTACT)
@@ -39,11 +40,11 @@ COPY = replace(OWN, content=VolumeContent.REPLICA)
 NEW = Ownership(WEB, name="web")
 BOOTED = NEW.started("first domain", [OWN], inherit=True)
 PROTECTED = BOOTED.protected_by(PeerAddress("beta", 7070, "key"), ["xvda"])
-ENDED = replace(PROTECTED, secondary=None)
+ENDED = replace(PROTECTED, replicated=False)
 PRIMARY = Lineage(PROTECTED.generations, PROTECTED.domain)
 STANDBY = NEW.in_term(1).standing_by("alpha", PRIMARY, [COPY])
 PROMOTED = replace(
-    STANDBY.failed_over(2), failover=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.FEEDING, "boot")
+    failed_over(STANDBY, 2), failover=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.FEEDING, "boot")
 )
 FORCED = STANDBY.without_replica().standalone(3, inherit=False)
 BOOT = StartAttempt("next domain", [DISK])
@@ -71,7 +72,7 @@ STARTS: dict[str, tuple[Ownership, StartAttempt, Problem | None, RefusalCode | N
     "protected, no disks, peer unreachable": (PROTECTED, StartAttempt("d"), UNREACHABLE, RefusalCode.PEER_UNREACHABLE),
     "protected, peer runs it": (PROTECTED, BOOT, Problem(RefusalCode.RUNNING, ""), RefusalCode.RUNNING),
     "superseded": (PROTECTED.superseded(), BOOT, None, RefusalCode.NOT_OWNER),
-    "superseded, then failed back": (ENDED.standing_by("beta", PRIMARY, [COPY]).failed_over(3), BOOT, None, None),
+    "superseded, then failed back": (failed_over(ENDED.standing_by("beta", PRIMARY, [COPY]), 3), BOOT, None, None),
     "standby": (STANDBY, BOOT, None, RefusalCode.REPLICA),
     "replica of the disks": (STANDBY.without_replica(), BOOT, None, RefusalCode.NOT_OWNER),
     "final replica": (STANDBY.without_replica(final=True), BOOT, None, RefusalCode.NOT_OWNER),
@@ -231,13 +232,15 @@ class World:
     def secondary(self, host: Host) -> Host | None:
         """Return the host that acknowledges the epochs of this one."""
         peer = self.peer(host)
-        return peer if peer and peer.replica_of is host and host.record.secondary is Side.PEER else None
+        return peer if peer and peer.replica_of is host and host.record.replicated else None
 
     def run(self, host: Host) -> None:
         if self.careful:
             assert not any(each.running for each in self.hosts.values()), "it runs on another host"
             assert self.acknowledged <= host.data, "its disk is outdated"
-        host.record = replace(host.record.started(f"domain {next(self.numbers)}", [OWN], inherit=True), secondary=None)
+        host.record = replace(
+            host.record.started(f"domain {next(self.numbers)}", [OWN], inherit=True), replicated=False
+        )
         host.running, host.blocked = True, False
         self.acknowledged |= host.data  # clients can now read all of it
 
@@ -251,7 +254,11 @@ class World:
         if queries and peer:
             facts = {"running": peer.running, "replica": peer.replica_of is not None}
             disks = compare(peer.record, [replace(DISK, blank=not peer.data)], host.source, {})
-            objection = start_rules.objection(peer.record, disks, **facts) if peer.up else UNREACHABLE
+            objection = (
+                start_rules.objection(peer.record, disks, arbiter=host.record.arbiter, **facts)
+                if peer.up
+                else UNREACHABLE
+            )
         refusal = start_rules.may_start(host.record, BOOT, objection)
         self.seen[refusal.code if refusal else "boot"] += 1
         if refusal is None:
@@ -269,14 +276,19 @@ class World:
     def protect(self, host: Host) -> None:
         target = self.dice.choice([each for each in self.hosts.values() if each is not host])
         retries = host.blocked and target is self.peer(host)
-        if (host.record.secondary and not retries) or target.running or target.replica_of or not target.up:
+        if (
+            ((host.record.replicated or host.record.has_replica) and not retries)
+            or target.running
+            or target.replica_of
+            or not target.up
+        ):
             return
         host.record = host.record.protected_by(PeerAddress(target.name, 7070), ["xvda"])
         probes = [replace(DISK, blank=not target.data)]
         if may_overwrite(target.record, host.source, probes, created=False):
             self.seen["overwrite refused"] += 1
             if not self.careful and self.dice.random() < 0.7:
-                host.record = replace(host.record, secondary=Side.PEER if retries else None)
+                host.record = replace(host.record, replicated=retries)
                 return
             target.record, target.discarded = target.record.discarded(), True
             assert may_overwrite(target.record, host.source, probes, created=False) is None
@@ -291,11 +303,11 @@ class World:
 
     def stop_protection(self, host: Host, *, final: bool = False) -> None:
         peer = self.peer(host)
-        if host.record.secondary is Side.PEER and peer and peer.up and not (peer.running or host.blocked):
+        if host.record.replicated and peer and peer.up and not (peer.running or host.blocked):
             if peer.record.peer == PeerAddress(host.name):
                 peer.record = peer.record.without_replica(final=final and peer.replica_of is host)
                 peer.replica_of = None
-            host.record = replace(host.record, secondary=None)
+            host.record = replace(host.record, replicated=False)
 
     def shut_down(self, host: Host) -> None:
         self.stop_protection(host, final=True)
@@ -313,10 +325,10 @@ class World:
         if self.careful or self.dice.random() < 0.5:  # a careless operator forces it beside a primary that runs
             self.lose(host.replica_of)
         old, host.replica_of = host.replica_of, None
-        old.blocked = old.blocked or (old.record.secondary is Side.PEER and self.peer(old) is host)
+        old.blocked = old.blocked or (old.record.replicated and self.peer(old) is host)
         steps = self.dice.choice((0, 1, 2, 2, 2, 2))
         if steps > 0:
-            host.record = host.record.failed_over(host.record.term + 1)
+            host.record = failed_over(host.record, host.record.term + 1)
         if steps > 1:
             self.seen["failover"] += 1
             self.run(host)
@@ -329,7 +341,9 @@ class World:
         if not host.data or host.replica_of or (self.careful and (active or not self.acknowledged <= host.data)):
             return
         record = host.record
-        inherit = record.volumes[0].content is VolumeContent.FINAL if record.replicas else record.owner is not None
+        inherit = (
+            record.volumes[0].content is VolumeContent.FINAL if record.replicas else record.copy is not Copy.UNKNOWN
+        )
         host.record = record.with_volumes([OWN]).standalone(record.term + OVERRIDE_TERM_STEP, inherit=inherit)
         host.blocked = False
         self.seen["force"] += 1

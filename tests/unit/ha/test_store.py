@@ -15,11 +15,11 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.ha.ownership import (
+    Copy,
     FailoverPhase,
     FailoverRecord,
     Ownership,
     PeerAddress,
-    Side,
     VolumeContent,
     VolumeRecord,
 )
@@ -40,7 +40,7 @@ OTHER = UUID.replace("6", "7")
 OLD = Ownership(
     UUID,
     3,
-    secondary=Side.PEER,
+    replicated=True,
     next_epoch=20_001,
     failover=FailoverRecord(UUID, "web", "192.0.2.1", 3, 8, FailoverPhase.SEALED, "boot", "it is off", 5, paused=True),
     generations=("a", "b"),
@@ -157,11 +157,11 @@ def test_load_copied_file_has_no_owner_and_no_ancestry(tmp_path: Path, store: Ow
     else:
         store = OwnershipStore(tmp_path / "backup")
     found = store.load(UUID)
-    assert (found.owner, found.generations, found.domain, found.failover) == (None, (), "", None)
+    assert (found.copy, found.generations, found.domain, found.failover) == (Copy.UNKNOWN, (), "", None)
     assert [volume.content for volume in found.volumes] == [VolumeContent.UNKNOWN]
     assert (found.term, found.next_epoch, found.peer) == (OLD.term, OLD.next_epoch, OLD.peer)
     store.reserve_epochs(UUID)
-    assert store.load(UUID).owner is None, "writing the record again does not make it current"
+    assert store.load(UUID).copy is Copy.UNKNOWN, "writing the record again does not make it current"
 
 
 def test_load_renamed_state_directory_is_unchanged(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ def test_update_concurrent_callers_lose_no_change(tmp_path: Path) -> None:
 
 
 def test_load_unknown_guest_returns_blank_record(store: OwnershipStore) -> None:
-    assert store.load(UUID) == Ownership(UUID, 0, Side.LOCAL, None, 1)
+    assert store.load(UUID) == Ownership(UUID, 0, copy=Copy.CURRENT, replicated=False, next_epoch=1)
     assert list(store.records()) == []
 
 

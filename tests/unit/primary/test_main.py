@@ -16,7 +16,7 @@ import pytest
 from checkpointd.daemon import lifecycle, registry
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
-from checkpointd.ha.ownership import Ownership, PeerAddress, Side
+from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
@@ -25,6 +25,7 @@ from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError,
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from tests.support.processes import TIMEOUT
+from tests.support.records import failed_over
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 
@@ -93,7 +94,7 @@ class Toolstack:
 @pytest.fixture
 def find(tmp_path: Path, records: OwnershipStore, monkeypatch: pytest.MonkeyPatch) -> Callable[..., DomainInfo]:
     """Find the guest as an engine does whose predecessor has crashed."""
-    records.update(UUID, lambda old: replace(old, term=1, secondary=Side.PEER))
+    records.update(UUID, lambda old: replace(old, term=1, replicated=True))
 
     def find(hypervisor: Any, **whom: Any) -> DomainInfo:
         monkeypatch.setattr(main, "RECREATE_TIMEOUT", TIMEOUT if hypervisor.returns else 0.5)
@@ -129,7 +130,7 @@ def test_find_ended_guest_handles_shutdown_and_raises(
 
 def test_find_after_clean_stop_still_handles_reboot(find: Callable[..., DomainInfo], records: OwnershipStore) -> None:
     """xl's monitor process has exited by then, so no other process handles the reboot."""
-    records.update(UUID, lambda old: replace(old, secondary=None))
+    records.update(UUID, lambda old: replace(old, replicated=False))
     assert find(Toolstack(EndReason.REBOOT, returns=True)).domid == 5
 
 
@@ -171,12 +172,14 @@ def attached(tmp_path: Path, *unsafe: Problem, before: Ownership | None = None) 
 def test_protect_new_guest_starts_in_term_one(records: OwnershipStore, tmp_path: Path) -> None:
     attached(tmp_path)
     record = records.load(UUID)
-    assert (record.term, record.owner, record.secondary) == (1, Side.LOCAL, Side.PEER)
+    assert (record.term, record.copy, record.replicated) == (1, Copy.CURRENT, True)
     assert (record.domain, len(record.generations)) == (identity_of(guest("xen")), 1)
 
 
 def test_protect_promoted_guest_keeps_failover_term(records: OwnershipStore, tmp_path: Path) -> None:
-    before = Ownership(UUID, 1, Side.PEER, Side.LOCAL, 20_001, generations=("old",)).failed_over(2)
+    before = failed_over(
+        Ownership(UUID, 1, copy=Copy.STALE, has_replica=True, next_epoch=20_001, generations=("old",)), 2
+    )
     attached(tmp_path, before=before)
     record = records.load(UUID)
     assert (record.term, record.next_epoch) == (2, 20_001 + EPOCH_BLOCK)
@@ -192,22 +195,22 @@ def test_protect_superseded_domain_keeps_its_term(records: OwnershipStore, tmp_p
 
 def test_protect_another_secondary_while_one_may_have_a_replica_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="checkpointd standalone web --force"):
-        attached(tmp_path, before=Ownership(UUID, 1, secondary=Side.PEER, peer=PeerAddress("b", 1, "key")))
+        attached(tmp_path, before=Ownership(UUID, 1, replicated=True, peer=PeerAddress("b", 1, "key")))
 
 
 @pytest.mark.parametrize(
-    ("secondary", "domain", "blocked"),
+    ("replicated", "domain", "blocked"),
     [
-        (Side.PEER, "the domain before the reboot", True),
-        (Side.PEER, identity_of(guest("xen")), False),  # its engine has crashed, and the output is unchanged
-        (Side.PEER, "", True),  # the record was restored
-        (None, "the domain before the reboot", False),  # it needs DHCP while it boots
+        (True, "the domain before the reboot", True),
+        (True, identity_of(guest("xen")), False),  # its engine has crashed, and the output is unchanged
+        (True, "", True),  # the record was restored
+        (False, "the domain before the reboot", False),  # it needs DHCP while it boots
     ],
 )
 def test_protect_rebooted_guest_blocks_output_while_replica_may_exist(
-    tmp_path: Path, secondary: Side | None, domain: str, *, blocked: bool
+    tmp_path: Path, replicated: bool, domain: str, *, blocked: bool
 ) -> None:
-    before = Ownership(UUID, 1, secondary=secondary, next_epoch=10_001, domain=domain)
+    before = Ownership(UUID, 1, replicated=replicated, next_epoch=10_001, domain=domain)
     assert attached(tmp_path, before=before).output.plug.called == blocked
 
 

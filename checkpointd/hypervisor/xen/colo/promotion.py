@@ -26,6 +26,7 @@ from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReserv
 from checkpointd.hypervisor.xen.restore.receiver import DomainControl, XlTimeouts
 from checkpointd.hypervisor.xen.toolstack import monitor
 from checkpointd.util import failpoints
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.proc import is_this_boot
 
@@ -73,7 +74,7 @@ class VmHost:
             for vif in interfaces(devices):
                 isolated_port.connect(vif)
             failpoints.point("xl.vm-connected")
-            if records.load(uuid).cluster is None:  # in a cluster, the agent applies the shutdown actions
+            if records.load(uuid).arbiter is ArbiterKind.PAIR:  # in a cluster, the agent applies the shutdown actions
                 monitor.start(self.directory.parent, domid, uuid)
             if self.domains.has_name(name):  # another domain has taken it since the VM was created
                 name = self.reservation(uuid).name(name)

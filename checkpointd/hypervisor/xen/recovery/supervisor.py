@@ -44,6 +44,7 @@ from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.recovery import machine as m
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
 from checkpointd.util.clock import MONOTONIC, Clock
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, all_threads_exited, boot_id, cpu_time, is_exiting, open_pidfd
 from checkpointd.util.spawn import lock_memory
@@ -343,7 +344,8 @@ class EngineMonitor:
         if not self._peers:
             return
         try:
-            term = OwnershipStore(paths.state_dir()).load(self._uuid).cluster_term
+            record = OwnershipStore(paths.state_dir()).load(self._uuid)
+            term = record.term if record.arbiter is ArbiterKind.CLUSTER else 0
         except CheckpointdError:
             return  # the agent reports an unreadable record
         self._managed |= term > 0

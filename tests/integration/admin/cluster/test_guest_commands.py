@@ -28,13 +28,14 @@ from checkpointd.cluster.reports import (
     HostReport,
     ReplicaReport,
     ReplicaState,
+    StoredRecord,
 )
 from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
 from checkpointd.cluster.store import frozen_key
 from checkpointd.daemon.history import StateChange
-from checkpointd.ha.cluster_record import Cause, StoredRecord
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
 from checkpointd.util import codec, selector
 from checkpointd.util.domain_info import DomainInfo
@@ -271,10 +272,10 @@ def test_protect_without_other_host_is_refused(cluster: FakeCluster) -> None:
 
 
 def test_protect_after_pair_continues_terms_once_pair_is_dissolved(cluster: FakeCluster) -> None:
-    cluster.alpha.record = Ownership(WEB.uuid, term=4, secondary=Side.PEER)
-    cluster.beta.record = Ownership(WEB.uuid, term=6, owner=Side.PEER)
+    cluster.alpha.record = Ownership(WEB.uuid, term=4, replicated=True)
+    cluster.beta.record = Ownership(WEB.uuid, term=6, copy=Copy.STALE)
     cluster.refuses("protect web", 19, "may still have a replica")
-    cluster.alpha.record = Ownership(WEB.uuid, term=4, owner=Side.PEER)
+    cluster.alpha.record = Ownership(WEB.uuid, term=4, copy=Copy.STALE)
     cluster.refuses("protect web", 19, "may not be the owner")
     cluster.alpha.record = Ownership(WEB.uuid, term=4)
     assert cluster.run("protect web --no-wait --standby beta --overwrite")[0] == 0

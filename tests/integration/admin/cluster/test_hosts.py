@@ -16,8 +16,9 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain, Host
 from checkpointd.daemon import paths
 from checkpointd.ha import permits
-from checkpointd.ha.cluster_record import Cause
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import free_port
@@ -168,7 +169,7 @@ def test_leave_removes_entry_membership_and_cluster_records(site: Site) -> None:
     assert site.run("beta", "leave", "--run-dir", str(run_dir))[0] == 0
     assert site.hosts().keys() == {"alpha"}
     assert not (site.directory / "beta/cluster").exists()
-    assert records.load(UUID).cluster is None
+    assert records.load(UUID).arbiter is ArbiterKind.PAIR
 
 
 @pytest.mark.parametrize(

@@ -16,12 +16,12 @@ import pytest
 from checkpointd.cli.main import main
 from checkpointd.cluster import store
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.reports import GuestReport, HostReport
+from checkpointd.cluster.reports import GuestReport, HostReport, StoredRecord
 from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.schema import ClusterState
 from checkpointd.ha import permits
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
@@ -50,12 +50,12 @@ class Member:
         self.store = stack.enter_context(store_of(join(server, directory, self.host)))
 
     def _report(self) -> HostReport:
-        return HostReport(guests={UUID: GuestReport(stored=self.records.load(UUID).cluster)})
+        return HostReport(guests={UUID: GuestReport(stored=StoredRecord.of(self.records.load(UUID)))})
 
     def _copy(self) -> ClusterState | None:
         return self.store.cached()
 
-    def record(self) -> ClusterRecord:
+    def record(self) -> TermRecord:
         return self.store.read().guests[UUID].record
 
     def adopt(self) -> None:
@@ -116,7 +116,7 @@ def test_guest_with_lost_standby_stays_frozen_until_override(
     assert alpha.run("cluster", "remove", "beta") == 22
     assert alpha.run("standalone", UUID, "--force") == 0
     assert alpha.store.read().frozen_guests == {}
-    assert alpha.record() == ClusterRecord(4, alpha.host.id, None, Cause.FORCED)
+    assert alpha.record() == TermRecord(4, alpha.host.id, None, Cause.FORCED)
 
 
 def test_forced_failover_with_quorum_is_written_to_etcd_unless_owner_replies(hosts: tuple[Member, Member]) -> None:
@@ -126,9 +126,9 @@ def test_forced_failover_with_quorum_is_written_to_etcd_unless_owner_replies(hos
     assert beta.record() == before
     alpha.agent.close()
     assert beta.run("failover", UUID, "--force") == 0
-    stored = beta.records.load(UUID).cluster
+    stored = StoredRecord.of(beta.records.load(UUID))
     assert stored
-    assert beta.record() == stored.record == ClusterRecord(4, beta.host.id, None, Cause.FORCED)
+    assert beta.record() == stored.record == TermRecord(4, beta.host.id, None, Cause.FORCED)
 
 
 @pytest.mark.parametrize("lost", ["*", "*.json"])
@@ -141,7 +141,7 @@ def test_forced_failover_on_owner_without_record_begins_a_forced_term(
     for path in alpha.records.path(UUID).parent.glob(lost):
         path.unlink()
     assert alpha.run("failover", alpha.store.read().guests[UUID].spec.name if by_name else UUID, "--force") == 0
-    assert alpha.record() == ClusterRecord(4, alpha.host.id, None, Cause.FORCED)
+    assert alpha.record() == TermRecord(4, alpha.host.id, None, Cause.FORCED)
 
 
 def test_override_is_written_to_etcd_with_its_stored_term_after_a_late_cas(hosts: tuple[Member, Member]) -> None:
@@ -151,7 +151,7 @@ def test_override_is_written_to_etcd_with_its_stored_term_after_a_late_cas(hosts
     alpha.store.compare_and_swap(UUID, before, before.next(alpha.host.id, None, Cause.STANDBY))
     alpha.agent.close()
     assert beta.run("failover", UUID, "--force") == 0
-    stored = beta.records.load(UUID).cluster
+    stored = StoredRecord.of(beta.records.load(UUID))
     assert stored
     assert beta.record() == stored.record
 

@@ -22,13 +22,13 @@ from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.cluster.agent.peer import digest
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
-from checkpointd.cluster.reports import DomainState, EngineState, HostReport
+from checkpointd.cluster.reports import DomainState, EngineState, HostReport, StoredRecord
 from checkpointd.cluster.rpc import RpcClient
 from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.config import AgentOptions
 from checkpointd.daemon.history import StateChange
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
@@ -108,11 +108,11 @@ class Member:
 
     def protect(self, number: int) -> str:
         spec = example_guest(number, self.host).spec
-        self.store.add_guest(spec.info.uuid, Guest(spec, ClusterRecord(1, self.host.id, None, Cause.PROTECT)))
+        self.store.add_guest(spec.info.uuid, Guest(spec, TermRecord(1, self.host.id, None, Cause.PROTECT)))
         self.call("wake")
         return spec.info.uuid
 
-    def wait_protected(self, uuid: str) -> ClusterRecord:
+    def wait_protected(self, uuid: str) -> TermRecord:
         def is_protected() -> bool:
             report = self.agent.status().report
             engine = report.guests[uuid].engine if report and uuid in report.guests else None
@@ -167,7 +167,7 @@ def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: C
     uuid = alpha.protect(1)
     assert alpha.wait_protected(uuid).standby == beta.host.id
     cluster.lose(alpha)
-    assert beta.wait_protected(uuid) == ClusterRecord(4, beta.host.id, gamma.host.id, Cause.STANDBY)
+    assert beta.wait_protected(uuid) == TermRecord(4, beta.host.id, gamma.host.id, Cause.STANDBY)
     assert [type(action) for action in beta.local.actions] == [
         *(a.Adopt, a.Claim, a.Promote, a.StoreIntent, a.Adopt, a.StartEngine)
     ]

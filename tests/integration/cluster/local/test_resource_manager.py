@@ -20,7 +20,7 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.daemon import registry
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.clock import Clock
@@ -61,9 +61,7 @@ class Member:
         )
 
     def observe(self) -> HostReport:
-        return self.local.observe(
-            ClusterState(guests={UUID: Guest(self.spec, ClusterRecord(1, "", None, Cause.PROTECT))})
-        )
+        return self.local.observe(ClusterState(guests={UUID: Guest(self.spec, TermRecord(1, "", None, Cause.PROTECT))}))
 
     @property
     def guest(self) -> GuestReport:
@@ -100,7 +98,7 @@ class Site:
         for member in self.members:
             member.keys.set_cluster_keys({each.id: each.host.key.encode() for each in self.members})
         self.a.local.hypervisor.boot(info, self.a.state_dir)
-        self.record = ClusterRecord(1, self.a.id, None, Cause.PROTECT)
+        self.record = TermRecord(1, self.a.id, None, Cause.PROTECT)
 
     def manage(self) -> None:
         self.a.do(a.Adopt(UUID, self.record, None))
@@ -369,7 +367,7 @@ def test_describe_guest_finds_and_checks_it(site: Site) -> None:
 @pytest.mark.parametrize("desired", list(Desired))
 def test_observe_without_record_or_domain_reports_a_managed_guest_on_its_owner(site: Site, desired: Desired) -> None:
     """Otherwise `status` does not show why the owner does not boot the guest."""
-    guest = Guest(replace(site.spec, desired=desired), ClusterRecord(5, site.b.id, None, Cause.BOOT))
+    guest = Guest(replace(site.spec, desired=desired), TermRecord(5, site.b.id, None, Cause.BOOT))
     state = ClusterState(guests={UUID: guest})
     assert (UUID in site.b.local.observe(state).guests) == (desired is not Desired.UNMANAGED)
     assert UUID not in site.c.local.observe(state).guests

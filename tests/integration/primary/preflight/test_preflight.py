@@ -17,10 +17,10 @@ from checkpointd.cli import main as cli
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.ha import start_gate
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
@@ -109,9 +109,9 @@ def test_check_in_cluster_queries_only_the_standby_and_needs_no_fence(
     assert passed() == {"standby"}
     control, bulk = secondary.ports
     peer = PeerAddress("127.0.0.1", control, KeyStore(state_dir / "keys").own().public.decode(), bulk)
-    record = ClusterRecord(1, "here", "there", Cause.PROTECT)
+    record = TermRecord(1, "here", "there", Cause.PROTECT)
     records = EmbeddedHypervisor("primary", pair.directory / "run").records(state_dir)
-    records.update(guest.info.uuid, lambda old: old.adopted("here", record, peer))
+    records.update(guest.info.uuid, lambda old: old.adopted_in_cluster("here", record, peer))
     assert passed() == {"ports"}
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from checkpointd.admin.cluster import rebuild
 from checkpointd.admin.cluster.rebuild import Evidence, GuestPlan
-from checkpointd.cluster.reports import GuestReport, HostReport
+from checkpointd.cluster.reports import GuestReport, HostReport, StoredRecord
 from checkpointd.cluster.schema import ClusterState, Desired, Guest, Host
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from tests.support.rigs.etcd import example_guest, example_host
 
@@ -19,27 +19,27 @@ HOSTS = {host.id: host for host in (A, B, C)}
 SPEC = example_guest(1, A).spec
 UUID = SPEC.info.uuid
 
-BACKUP = ClusterRecord(2, C.id, A.id, Cause.STANDBY)
-PAIR = ClusterRecord(5, A.id, B.id, Cause.STANDBY)
-ALONE = ClusterRecord(6, A.id, None, Cause.STANDBY)
-FAILED_OVER = ClusterRecord(6, B.id, None, Cause.FAILOVER, A.id)
+BACKUP = TermRecord(2, C.id, A.id, Cause.STANDBY)
+PAIR = TermRecord(5, A.id, B.id, Cause.STANDBY)
+ALONE = TermRecord(6, A.id, None, Cause.STANDBY)
+FAILED_OVER = TermRecord(6, B.id, None, Cause.FAILOVER, A.id)
 
 
-def forced(host: Host, term: int = 7) -> ClusterRecord:
-    return ClusterRecord(term, host.id, None, Cause.FORCED)
+def forced(host: Host, term: int = 7) -> TermRecord:
+    return TermRecord(term, host.id, None, Cause.FORCED)
 
 
-def state(record: ClusterRecord | None) -> ClusterState:
+def state(record: TermRecord | None) -> ClusterState:
     return ClusterState(hosts=HOSTS, guests={UUID: Guest(SPEC, record)} if record else {})
 
 
-def has(host: Host, record: ClusterRecord, intent: int = 0) -> GuestReport:
+def has(host: Host, record: TermRecord, intent: int = 0) -> GuestReport:
     return GuestReport(stored=StoredRecord(host.id, record, intent))
 
 
 def decide(
     reports: dict[Host, GuestReport],
-    copy: ClusterRecord | None = PAIR,
+    copy: TermRecord | None = PAIR,
     found: ClusterState = state(BACKUP),  # noqa: B008
     restored: bool = True,
 ) -> GuestPlan | None:
@@ -67,7 +67,7 @@ def decide(
         ),
     ],
 )
-def test_plan_with_enough_hosts_unfreezes_guest(reports: dict[Host, GuestReport], expected: ClusterRecord) -> None:
+def test_plan_with_enough_hosts_unfreezes_guest(reports: dict[Host, GuestReport], expected: TermRecord) -> None:
     assert decide(reports) == GuestPlan(SPEC, expected)
 
 
@@ -101,7 +101,7 @@ def test_plan_ignores_cas_that_only_restored_etcd_has_applied() -> None:
 
 
 def test_plan_with_hosts_behind_backup_needs_backups_owner() -> None:
-    later = ClusterRecord(9, C.id, None, Cause.FAILOVER)
+    later = TermRecord(9, C.id, None, Cause.FAILOVER)
     planned = decide({A: has(A, PAIR), B: has(B, PAIR)}, found=state(later))
     assert planned
     assert (planned.record, planned.frozen is not None) == (later, True)

@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.cluster.local import volumes
 from checkpointd.devices.block import allocation
-from checkpointd.ha.ownership import Lineage, Side, VolumeContent
+from checkpointd.ha.ownership import Copy, Lineage, VolumeContent
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -45,10 +45,10 @@ class Standby:
         with volumes.provided(self.hypervisor, self.records, info, overwrite=overwrite):
             OverwriteCheck(self.records, self.hypervisor, info.uuid).check(info, Lineage(("g",)), None)
 
-    def label(self, *contents: VolumeContent, owner: Side = Side.PEER) -> None:
+    def label(self, *contents: VolumeContent, copy: Copy = Copy.STALE) -> None:
         old = self.records.load(UUID).volumes
         new = tuple(replace(each, content=content) for each, content in zip(old, contents, strict=True))
-        self.records.update(UUID, lambda record: replace(record, volumes=new, owner=owner, generations=("g",)))
+        self.records.update(UUID, lambda record: replace(record, volumes=new, copy=copy, generations=("g",)))
 
     def snapshot(self) -> object:
         return {path.name: path.read_bytes() for path in self.images.iterdir()}, self.records.records()
@@ -63,7 +63,7 @@ def test_missing_volumes_are_allocated_and_may_be_overwritten(standby: Standby) 
     standby.provide()
     assert sorted(standby.images.iterdir()) == [standby.a, standby.b]
     assert standby.a.stat().st_blocks * 512 >= standby.a.stat().st_size == SIZE
-    assert standby.records.load(UUID).owner is Side.PEER, "the guest must not boot from them"
+    assert standby.records.load(UUID).copy is Copy.STALE, "the guest must not boot from them"
     standby.a.write_bytes(b"x" * SIZE)  # as a new logical volume may contain
     before = standby.snapshot()
     standby.provide()
@@ -148,7 +148,7 @@ def test_killed_agent_leaves_nothing_that_needs_overwrite(standby: Standby, step
 def test_purge_removes_only_replicas(standby: Standby) -> None:
     assert volumes.purge(standby.records, UUID) == []
     standby.provide()
-    standby.label(VolumeContent.REPLICA, VolumeContent.GUEST, owner=Side.LOCAL)
+    standby.label(VolumeContent.REPLICA, VolumeContent.GUEST, copy=Copy.CURRENT)
     with pytest.raises(OwnershipError, match="only copy"):
         volumes.purge(standby.records, UUID)
     standby.label(VolumeContent.REPLICA, VolumeContent.GUEST)

@@ -20,9 +20,10 @@ from checkpointd.cluster.reports import (
     HostReport,
     ReplicaReport,
     ReplicaState,
+    StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, StoredRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.problem import Problem
 
@@ -33,14 +34,14 @@ HOSTS = [
 ]
 A, B, C = HOSTS[:3]
 SPEC = GuestSpec(info=DomainInfo(UUID, 1, "web", 1 << 18, 1 << 18, "embedded", HostIdentity("boot", 1, 1)))  # 1 GiB
-PAIRED = ClusterRecord(5, A.id, B.id, Cause.STANDBY)
-ALONE = ClusterRecord(5, A.id, None, Cause.STANDBY)
-WON = ClusterRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
+PAIRED = TermRecord(5, A.id, B.id, Cause.STANDBY)
+ALONE = TermRecord(5, A.id, None, Cause.STANDBY)
+WON = TermRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
 REFUSAL = Problem("no-space", "The volume group is full.")
 IDLE = HostReport(secondary_ready=True, free_memory=8 * GIB)
 
 
-def view(record: ClusterRecord, spec: GuestSpec = SPEC, *, host: Host = A, intent: int = 0, **local: Any) -> a.View:
+def view(record: TermRecord, spec: GuestSpec = SPEC, *, host: Host = A, intent: int = 0, **local: Any) -> a.View:
     """The view of a host that has adopted `record`, in a cluster of three whose other hosts are idle."""
     owner = {"domain": DomainState.RUNNING, "permitted": True} if record.owner == host.id else {}
     report = replace(GuestReport(stored=StoredRecord(host.id, record, intent)), **{**owner, **local})
@@ -57,7 +58,7 @@ def with_peer(old: a.View, host: Host, **guest: Any) -> a.View:
     return replace(old, peers={**old.peers, host.id: replace(IDLE, guests={UUID: GuestReport(**guest)})})
 
 
-def with_etcd(old: a.View, record: ClusterRecord) -> a.View:
+def with_etcd(old: a.View, record: TermRecord) -> a.View:
     return replace(old, cluster=replace(old.cluster, guests={UUID: Guest(SPEC, record)}))
 
 
@@ -242,7 +243,7 @@ def test_standby_claims_only_if_it_can_change_records() -> None:
 
 
 def test_guest_is_relinquished_only_to_its_former_owner() -> None:
-    won = ClusterRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
+    won = TermRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
     current = view(won, host=B, intent=7, domain=DomainState.ABSENT, never_ran=True)
     current, reconciler = with_peer(current, C, stored=StoredRecord(C.id, won), domain=DomainState.PAUSED), Reconciler()
     assert reconciler.step(current, 0) == [a.CancelPromotion(UUID)]
@@ -291,7 +292,7 @@ def test_former_owner_that_returns_after_unprotect_destroys_its_domain(cause: Ca
 
 
 @pytest.mark.parametrize("found", [replace(PAIRED, term=4), ALONE, None])
-def test_lost_record_freezes_only_with_quorum(found: ClusterRecord | None) -> None:
+def test_lost_record_freezes_only_with_quorum(found: TermRecord | None) -> None:
     current = view(PAIRED, engine=engine(EngineState.PEER_LOST))
     current = with_etcd(current, found) if found else replace(current, cluster=replace(current.cluster, guests={}))
     assert isinstance(first_action(current)[0], a.Freeze)
@@ -301,8 +302,8 @@ def test_lost_record_freezes_only_with_quorum(found: ClusterRecord | None) -> No
 
 @pytest.mark.parametrize("term", [5, 7, 9])
 def test_forced_record_blocks_only_its_guest_whatever_the_term_in_etcd(term: int) -> None:
-    reconciler, forced = Reconciler(), ClusterRecord(7, A.id, None, Cause.FORCED)
-    assert reconciler.step(with_etcd(view(forced), ClusterRecord(term, B.id, None, Cause.FAILOVER)), 0) == []
+    reconciler, forced = Reconciler(), TermRecord(7, A.id, None, Cause.FORCED)
+    assert reconciler.step(with_etcd(view(forced), TermRecord(term, B.id, None, Cause.FAILOVER)), 0) == []
     assert code(reconciler) == "forced"
 
 
@@ -318,7 +319,7 @@ def test_frozen_guest_is_neither_adopted_nor_changed_and_freezes_no_other(term: 
 
 
 def test_forced_record_in_etcd_promotes_a_claimed_replica() -> None:
-    forced = ClusterRecord(7, B.id, None, Cause.FORCED)
+    forced = TermRecord(7, B.id, None, Cause.FORCED)
     assert first_action(with_etcd(view(PAIRED, host=B, intent=6), forced)) == (a.Promote(UUID, forced), 0)
 
 

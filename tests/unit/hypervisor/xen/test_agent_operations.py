@@ -17,7 +17,7 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
 from checkpointd.devices.net import state as output_state
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
 from checkpointd.hypervisor.xen import inspection
@@ -286,7 +286,7 @@ def local(hypervisor: XenHypervisor, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def own(local: LocalHost) -> None:
-    assert local.execute(a.Adopt(UUID, ClusterRecord(1, HOST.id, None, Cause.PROTECT), None)) is None
+    assert local.execute(a.Adopt(UUID, TermRecord(1, HOST.id, None, Cause.PROTECT), None)) is None
 
 
 def guest(local: LocalHost) -> GuestReport:

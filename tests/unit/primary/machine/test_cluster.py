@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from checkpointd.daemon.config import PrimaryOptions
-from checkpointd.ha.cluster_record import Cause, ClusterRecord
-from checkpointd.ha.ownership import Ownership, PeerAddress, Side
+from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary import main, managed
 from checkpointd.primary.machine import PrimaryMachine, problems
 from checkpointd.primary.machine import events as e
@@ -21,10 +21,14 @@ from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_
 
 POLICY = replace(BASE, managed=True)
 INFO = DomainInfo("6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11", 4, "web", 6, 6, "embedded", HostIdentity("boot", 1, 1))
-FIRST = ClusterRecord(1, "a", None, Cause.PROTECT)
+FIRST = TermRecord(1, "a", None, Cause.PROTECT)
 PAIRED = FIRST.next("a", "b", Cause.STANDBY)
 STANDBY = PeerAddress("beta", 1, "key", 2)
-OWNER = Ownership(INFO.uuid, domain=identity_of(INFO)).adopted("a", FIRST, None).adopted("a", PAIRED, STANDBY)
+OWNER = (
+    Ownership(INFO.uuid, domain=identity_of(INFO))
+    .adopted_in_cluster("a", FIRST, None)
+    .adopted_in_cluster("a", PAIRED, STANDBY)
+)
 
 
 def exit_status(steps: list[e.Instruction]) -> ExitStatus:
@@ -82,13 +86,15 @@ def test_engine_options_come_from_record_and_unsafe_ones_are_refused() -> None:
         with pytest.raises(UsageError, match="belongs to the cluster"):
             managed.engine_options(unsafe, OWNER, "web")
     with pytest.raises(OwnershipError, match="another host owns it"):
-        managed.engine_options(options, OWNER.adopted("a", PAIRED.next("b", "a", Cause.FORCED), STANDBY), "web")
+        managed.engine_options(
+            options, OWNER.adopted_in_cluster("a", PAIRED.next("b", "a", Cause.FORCED), STANDBY), "web"
+        )
 
 
 def test_exit_of_earlier_term_is_not_stored(tmp_path: Path) -> None:
     records = OwnershipStore(tmp_path)
     records.update(INFO.uuid, lambda _: OWNER.protected_by(STANDBY, []))
     assert not main._store_exit(records, tmp_path, INFO, ExitStatus(0, problems.STOPPED), FIRST.term)
-    assert records.load(INFO.uuid).secondary is Side.PEER
+    assert records.load(INFO.uuid).replicated
     assert main._store_exit(records, tmp_path, INFO, ExitStatus(0, problems.STOPPED), PAIRED.term)
-    assert records.load(INFO.uuid).secondary is None
+    assert not records.load(INFO.uuid).replicated

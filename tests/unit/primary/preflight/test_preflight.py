@@ -44,6 +44,7 @@ from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckReply, CheckRequest, FenceStatus
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
+from tests.support.records import failed_over
 
 MIB, GIB = 1 << 20, 1 << 30
 CONFIG = PrimaryConfig(32 * MIB, GIB, 256 * MIB, False, False, False, "standby:10946:10947", has_peer_fence=True)
@@ -620,7 +621,7 @@ def test_reply_reports_split_brain_after_a_failover(tmp_path: Path) -> None:
     replica = VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.REPLICA, "xvda")
     records.update(INFO.uuid, lambda old: old.standing_by("192.0.2.7", Lineage(("first",)), [replica]))
     assert reply_of(tmp_path, generations=("first",)).split_brain is None
-    records.update(INFO.uuid, lambda old: old.failed_over(2))
+    records.update(INFO.uuid, lambda old: failed_over(old, 2))
     assert "is newer than the primary's" in str(reply_of(tmp_path, generations=("first",)).split_brain)
 
 

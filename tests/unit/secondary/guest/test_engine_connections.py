@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.secondary.guest.engine_connections import MAX_PENDING_HELLOS, Connections
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -89,7 +89,7 @@ def test_every_order_of_hellos_and_results_replies_to_the_right_session() -> Non
         lambda standby: standby.handle(ev.SessionOpened(8)),
         lambda standby: standby.handle(ev.MessageReceived(8)),
         lambda standby: standby.handle(ev.HandoverReceived(1, 1, True)),
-        lambda standby: standby.machine.storing_term and standby.handle(ev.TermStored(2, Side.PEER)),
+        lambda standby: standby.machine.storing_term and standby.handle(ev.TermStored(2, Copy.STALE)),
     ]
     for order in itertools.permutations(steps, 4):
         standby = Standby()

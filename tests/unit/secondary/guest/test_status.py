@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from checkpointd.daemon.history import StateChange, utc
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.secondary.guest.status import GuestReporter
 from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
@@ -21,7 +21,7 @@ def test_failover_logs_one_warning_with_details(caplog: pytest.LogCaptureFixture
     reporter = GuestReporter(UUID, secondary)
     reporter.name, reporter.address = "shop", "192.0.2.1"
     with caplog.at_level(logging.INFO):
-        feed(secondary, ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
+        feed(secondary, ev.TermStored(2, Copy.CURRENT), ev.GuestStarted(7))
         change = reporter.on_change(SecondaryState.PROMOTING, 1_700_000_000.0)
         reporter.log_change(change)
     (record,) = caplog.records

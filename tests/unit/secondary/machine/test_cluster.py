@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, host_id
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import ClusterMachine, SecondaryState, invariants
 from checkpointd.secondary.machine import events as ev
@@ -32,10 +32,10 @@ from tests.support.rigs.secondary_machine import (
 )
 
 OWNER = host_id("key")
-PAIRED = ClusterRecord(1, OWNER, "b", Cause.STANDBY)
-STANDBY = Ownership(UUID).adopted("b", PAIRED, None)
+PAIRED = TermRecord(1, OWNER, "b", Cause.STANDBY)
+STANDBY = Ownership(UUID).adopted_in_cluster("b", PAIRED, None)
 CLAIMED = STANDBY.claimed(1, 1)
-WON = CLAIMED.adopted("b", PAIRED.next("b", None, Cause.FAILOVER), None)
+WON = CLAIMED.adopted_in_cluster("b", PAIRED.next("b", None, Cause.FAILOVER), None)
 
 
 def requests(session: int = 1, term: int = 1) -> list[ev.SecondaryEvent]:
@@ -113,7 +113,7 @@ def test_failed_claim_is_retried() -> None:
         lambda: after(ev.ClaimStored(1), ev.EvictionRequested("discard")),
         lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.GuestStarted(4)),
         lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.RecordLoaded(WON.promotion_cancelled())),
-        lambda: after(ev.RecordLoaded(WON.adopted("b", ClusterRecord(5, "c", "b", Cause.STANDBY), None))),
+        lambda: after(ev.RecordLoaded(WON.adopted_in_cluster("b", TermRecord(5, "c", "b", Cause.STANDBY), None))),
         lambda: ClusterMachine(POLICY, CLAIMED),
         lambda: ClusterMachine(POLICY, WON.promotion_cancelled()),
     ],
@@ -177,12 +177,11 @@ class Model:
         """For the further checks of a subclass."""
 
     def finish_job(self) -> None:
-        fails, stored = self.random.random() < 0.1, self.record.cluster
-        assert stored is not None
+        fails, stored = self.random.random() < 0.1, self.record
         match self.jobs.pop(0) if self.jobs else None:
             case ev.Commit(epoch):
                 self.handle(committed(epoch, *[1] * fails))
-            case ev.StoreClaim(term, epoch) if not fails and stored.record.term == term:
+            case ev.StoreClaim(term, epoch) if not fails and stored.term == term:
                 self.record = self.record.claimed(term, epoch)
                 self.handle(ev.ClaimStored(term))
             case ev.StoreClaim(term):
@@ -191,14 +190,13 @@ class Model:
                 self.handle(ev.StartFailed("no", self.now) if self.random.random() < 0.5 else ev.GuestStarted(4))
 
     def run_agent(self) -> None:
-        stored, draw = self.record.cluster, self.random.random()
-        assert stored is not None
+        stored, draw = self.record, self.random.random()
         if stored.has_claim and draw < 0.8:
-            self.record = self.record.adopted("b", stored.record.next("b", None, Cause.FAILOVER), None)
+            self.record = self.record.adopted_in_cluster("b", stored.term_record.next("b", None, Cause.FAILOVER), None)
         elif self.record.never_ran and draw < 0.5:
             self.record = self.record.promotion_cancelled()
         elif not stored.is_standby or draw > 0.9:
-            self.record = self.record.adopted("b", stored.record.next(OWNER, "b", Cause.STANDBY), None)
+            self.record = self.record.adopted_in_cluster("b", stored.term_record.next(OWNER, "b", Cause.STANDBY), None)
         self.handle(ev.RecordLoaded(self.record))
         self.handle(ev.ClaimRequested(self.record.term))
 

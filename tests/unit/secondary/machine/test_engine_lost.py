@@ -7,7 +7,7 @@ from fractions import Fraction
 import pytest
 
 from checkpointd.ha.fencing.base import HostProbe
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Copy
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -76,7 +76,7 @@ def test_engine_lost_stalled_guest_is_fenced_after_restart_timeout() -> None:
         assert feed(secondary, report(now)) == [LOST_ACK]
         assert feed(secondary, tick(now)) == []
     assert feed(secondary, tick(RESTART)) == [ev.FencePeer(1)]
-    feed(secondary, ev.FenceDone(1, FENCED, RESTART), ev.TermStored(2, Side.LOCAL))
+    feed(secondary, ev.FenceDone(1, FENCED, RESTART), ev.TermStored(2, Copy.CURRENT))
     (refused, *_) = feed(secondary, report(RESTART))
     assert isinstance(refused, ev.SendRefused)
     assert refused.code == "active"

@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import HostProbe
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest.fencer import Fencer
@@ -51,8 +51,8 @@ def test_failover_after_timeout_runs_each_step_in_order() -> None:
     assert feed(secondary, timeout()) == [ev.ProbePeer(1)]
     assert feed(secondary, timeout()) == []
     assert feed(secondary, ev.ProbeDone(1, DEAD, 0)) == [ev.FencePeer(2)]
-    assert feed(secondary, ev.FenceDone(2, FENCED, 0)) == [ev.StoreTerm(2, Side.LOCAL, 2)]
-    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
+    assert feed(secondary, ev.FenceDone(2, FENCED, 0)) == [ev.StoreTerm(2, Copy.CURRENT, 2)]
+    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
     assert state(secondary) is SecondaryState.PROMOTING
     feed(secondary, ev.GuestStarted(7))
     assert state(secondary) is SecondaryState.ACTIVE
@@ -81,7 +81,7 @@ def test_planted_failover_waits_for_acked_epochs() -> None:
     assert feed(secondary, ev.ProbeDone(1, DEAD, 0)) == []
     assert of_kind(ev.FencePeer, feed(secondary, committed(2))) == [ev.FencePeer(2)]
     feed(secondary, ev.FenceDone(2, FENCED, 0))
-    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(2)]
+    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(2)]
 
 
 def test_planted_complete_unacked_epoch_is_not_promoted() -> None:
@@ -90,7 +90,7 @@ def test_planted_complete_unacked_epoch_is_not_promoted() -> None:
     out = feed(secondary, ev.FenceDone(2, FENCED, 0))
     assert not of_kind(ev.SendAck, out)
     assert not of_kind(ev.Commit, out)
-    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
+    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
 
 
 def test_failover_last_audit_fails_is_not_promoted() -> None:
@@ -198,8 +198,8 @@ def test_failed_term_or_start_is_retried_without_fencing() -> None:
     secondary = promoting()
     feed(secondary, ev.TermFailed("disk full", 0))
     assert state(secondary) is SecondaryState.FAILED
-    assert feed(secondary, ev.Tick(RETRY_NS, 0)) == [ev.StoreTerm(2, Side.LOCAL, 2)]
-    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
+    assert feed(secondary, ev.Tick(RETRY_NS, 0)) == [ev.StoreTerm(2, Copy.CURRENT, 2)]
+    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
     feed(secondary, ev.StartFailed("address in use", 0))
     assert state(secondary) is SecondaryState.FAILED
     assert feed(secondary, ev.Tick(RETRY_NS, 0)) == [ev.StartGuest(1)]
@@ -224,7 +224,7 @@ def test_only_copy_from_fence_until_guest_runs() -> None:
     assert secondary.has_only_copy
     feed(secondary, ev.TermFailed("disk full", 0))
     assert (state(secondary), secondary.has_only_copy) == (SecondaryState.FAILED, True)
-    feed(secondary, ev.Tick(RETRY_NS, 0), ev.TermStored(2, Side.LOCAL))
+    feed(secondary, ev.Tick(RETRY_NS, 0), ev.TermStored(2, Copy.CURRENT))
     feed(secondary, ev.StartFailed("no memory", RETRY_NS))
     assert (state(secondary), secondary.has_only_copy) == (SecondaryState.FAILED, True)
     feed(secondary, ev.Tick(2 * RETRY_NS, 0), ev.GuestStarted(7))
@@ -268,10 +268,10 @@ def test_higher_term_invalidates_replica_without_fencing() -> None:
     """The guest's output was released in that term, so the replica here is obsolete."""
     secondary = in_standby()
     feed(secondary, timeout())
-    assert secondary.handle(hello(session=2, term=2)) == [ev.StoreTerm(2, Side.PEER, 2)]
+    assert secondary.handle(hello(session=2, term=2)) == [ev.StoreTerm(2, Copy.STALE, 2)]
     assert secondary.handle(ev.ProbeDone(1, DEAD, 0)) == [], "no fence for the old one meanwhile"
     feed(secondary, hello(first_epoch=2))  # from the old engine; only the last HELLO is kept
-    (dropped, refusal) = secondary.handle(ev.TermStored(2, Side.PEER))
+    (dropped, refusal) = secondary.handle(ev.TermStored(2, Copy.STALE))
     assert isinstance(dropped, ev.DropReplica)
     assert refused([refusal]) == ["term"]
     assert feed(secondary, timeout(100 * SECOND)) == []

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, HostId, StoredRecord
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.secondary.guest.claims import store_claim
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.machine import events as ev
@@ -20,7 +19,7 @@ from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.util.clock import Clock
 from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, feed, hello, in_standby
 
-STANDBY = Ownership(UUID, 1, Side.PEER, Side.LOCAL, generations=("old",))
+STANDBY = Ownership(UUID, 1, copy=Copy.STALE, has_replica=True, generations=("old",))
 OUTPUT_ACK = ev.OutputMatched(1, 1, 2, 1)
 RUNNING = ev.EngineLostReceived(1, True, "killed", 0)
 RESTARTED = hello(2, first_epoch=5)
@@ -55,10 +54,9 @@ def test_failover_is_complete_only_with_all_confirmed_writes(history: str, tmp_p
 @pytest.mark.parametrize("complete", [True, False])
 def test_claim_inherits_generations_only_if_complete(complete: bool, cause: Cause, tmp_path: Path) -> None:
     alpha, beta = HostId("alpha"), HostId("beta")
-    stored = StoredRecord(beta, ClusterRecord(1, alpha, beta, Cause.STANDBY))
     records = OwnershipStore(tmp_path)
-    records.update(UUID, lambda _: replace(STANDBY, cluster=stored))
+    records.update(UUID, lambda _: STANDBY.adopted_in_cluster(beta, TermRecord(1, alpha, beta, Cause.STANDBY), None))
     store_claim(records, UUID, ev.StoreClaim(1, 7, 8, complete=complete), lambda: None)
-    owner = records.load(UUID).adopted(beta, ClusterRecord(2, beta, None, cause), None)
+    owner = records.load(UUID).adopted_in_cluster(beta, TermRecord(2, beta, None, cause), None)
     assert ("old" in owner.generations) == complete
-    assert owner.relinquished().generations == ("old",)
+    assert owner.adopted(owner.relinquish_record()).generations == ("old",)

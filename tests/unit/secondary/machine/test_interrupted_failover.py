@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.secondary.machine import RESUME_RETRY_NS, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from tests.support.rigs.secondary_machine import POLICY, SECOND, UUID, state
@@ -83,9 +83,9 @@ def test_later_term_supersedes_failed_resume_but_not_running_one() -> None:
     secondary.handle(ev.StartFailed("nothing is left", 0))
     (refused,) = secondary.handle(hello(3, guest_here=True))
     assert isinstance(refused, ev.SendRefused)
-    assert secondary.handle(hello(3)) == [ev.StoreTerm(3, Side.PEER, 9)]
+    assert secondary.handle(hello(3)) == [ev.StoreTerm(3, Copy.STALE, 9)]
     assert secondary.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [], "nothing is started meanwhile"
-    out = secondary.handle(ev.TermStored(3, Side.PEER))
+    out = secondary.handle(ev.TermStored(3, Copy.STALE))
     assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
     assert state(secondary) is SecondaryState.SYNCING
     assert secondary.handle(ev.Tick(100 * SECOND, 0)) == []

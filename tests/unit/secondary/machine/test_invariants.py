@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.ha.ownership import Side
+from checkpointd.ha.ownership import Copy
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.states import EpochAcceptance, FailoverStep
@@ -79,8 +79,8 @@ def test_violation_with_unreachable_primary_requires_override() -> None:
         feed(secondary, ev.FenceDone(attempt, NOT_FENCED, attempt * RETRY_NS))
     feed(secondary, timeout(9 * SECOND))
     (store,) = feed(secondary, ev.FenceDone(4, FENCED, 9 * SECOND))
-    assert store == ev.StoreTerm(2, Side.LOCAL, 2, complete=False)
-    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
+    assert store == ev.StoreTerm(2, Copy.CURRENT, 2, complete=False)
+    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
     feed(secondary, ev.GuestStarted(7))
     assert (state(secondary), secondary.suspect) == (SecondaryState.ACTIVE, None)
 
@@ -111,7 +111,7 @@ def test_violation_during_fence_keeps_replica_and_requires_override() -> None:
 @pytest.mark.usefixtures("in_production")
 def test_violation_while_active_only_alarms() -> None:
     secondary = fencing()
-    feed(secondary, ev.FenceDone(2, FENCED, 0), ev.TermStored(2, Side.LOCAL), ev.GuestStarted(7))
+    feed(secondary, ev.FenceDone(2, FENCED, 0), ev.TermStored(2, Copy.CURRENT), ev.GuestStarted(7))
     assert [type(step) for step in break_it(secondary)] == [ev.Alarm]
     assert state(secondary) is SecondaryState.ACTIVE
     assert feed(secondary, ev.GuestPolled(True, 0)) == []

@@ -21,7 +21,7 @@ from hypothesis.stateful import (
 )
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState, handover
 from checkpointd.secondary.machine import events as ev
@@ -106,7 +106,7 @@ def guest_continues(event: ev.SecondaryEvent) -> bool:
 
 def after(job: ev.StoreTerm) -> Ownership:
     """Return the record that this job stores."""
-    return Ownership(UUID, job.term, job.owner, next_epoch=job.next_epoch, promoted=job.owner is Side.LOCAL)
+    return Ownership(UUID, job.term, copy=job.copy, next_epoch=job.next_epoch, promoted=job.copy is Copy.CURRENT)
 
 
 class Model(RuleBasedStateMachine):
@@ -380,7 +380,7 @@ class Model(RuleBasedStateMachine):
                 assert term >= self.stored.term
                 assert next_epoch >= self.stored.next_epoch
                 self.stored = after(job)
-                if owner is Side.PEER:
+                if owner is Copy.STALE:
                     self.record = None
                 self.reset_after_being_superseded()
                 self.feed(ev.TermStored(term, owner))
@@ -402,7 +402,7 @@ class Model(RuleBasedStateMachine):
             case ev.Relinquish():
                 if good:
                     assert not process.started, "returned a guest that has run"
-                    self.stored, self.record = replace(self.stored, owner=Side.PEER, promoted=False), None
+                    self.stored, self.record = replace(self.stored, copy=Copy.STALE, promoted=False), None
                     process.fenced = process.owed = False
                 self.feed(ev.RelinquishDone(good, self.now))
             case ev.ResumeFailover():
@@ -507,7 +507,7 @@ class Model(RuleBasedStateMachine):
                 assert not process.invalidated
                 assert not process.fenced
                 process.fencing = process.owed = True
-            case ev.StoreTerm(term, Side.LOCAL):
+            case ev.StoreTerm(term, Copy.CURRENT):
                 if step.handover is not None:
                     assert step.handover == process.replica
                     assert step.handover in process.handed_over

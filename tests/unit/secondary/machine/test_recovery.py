@@ -6,12 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.cluster_record import Cause, ClusterRecord, host_id
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.secondary.machine import ClusterMachine, SecondaryMachine, recovery
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import Hello
+from tests.support.records import failed_over, promoting
 from tests.support.rigs.secondary import INFO, SEED
 from tests.support.rigs.secondary_machine import POLICY, UUID, committed, feed, final, hello, of_kind, timeout
 
@@ -19,11 +21,11 @@ CAUSE = Problem("internal-error", "A bug.")
 PAIR = Ownership(UUID).in_term(1)
 FENCING = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.FENCING, "boot"))
 FENCED = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.FEEDING, "boot"))
-PAIRED = ClusterRecord(1, host_id("key"), "b", Cause.STANDBY)
-STANDBY = Ownership(UUID).adopted("b", PAIRED, None)
+PAIRED = TermRecord(1, host_id("key"), "b", Cause.STANDBY)
+STANDBY = Ownership(UUID).adopted_in_cluster("b", PAIRED, None)
 CLAIMED = STANDBY.claimed(1, 1)
-WON = CLAIMED.adopted("b", PAIRED.next("b", None, Cause.FAILOVER), None)
-REPLACED = STANDBY.adopted("b", PAIRED.next(PAIRED.owner, None, Cause.STANDBY), None)
+WON = CLAIMED.adopted_in_cluster("b", PAIRED.next("b", None, Cause.FAILOVER), None)
+REPLACED = STANDBY.adopted_in_cluster("b", PAIRED.next(PAIRED.owner, None, Cause.STANDBY), None)
 
 
 def standby(*events: ev.SecondaryEvent) -> SecondaryMachine:
@@ -33,7 +35,11 @@ def standby(*events: ev.SecondaryEvent) -> SecondaryMachine:
 
 
 def successor(failed: SecondaryMachine, record: Ownership) -> SecondaryMachine:
-    machine = ClusterMachine(POLICY, record) if record.cluster else SecondaryMachine(POLICY, record, record.failover)
+    machine = (
+        ClusterMachine(POLICY, record)
+        if record.arbiter is ArbiterKind.CLUSTER
+        else SecondaryMachine(POLICY, record, record.failover)
+    )
     machine.inherit(failed, record, CAUSE)
     return machine
 
@@ -44,8 +50,8 @@ def successor(failed: SecondaryMachine, record: Ownership) -> SecondaryMachine:
         (PAIR, False, True, True),
         (FENCING, False, True, False),
         (FENCED, False, True, False),
-        (FENCED.failed_over(2), False, True, False),
-        (PAIR.failed_over(2), False, False, False),
+        (promoting(FENCED, 2), False, True, False),
+        (failed_over(PAIR, 2), False, False, False),
         (PAIR.in_term(2), False, False, False),
         (STANDBY, False, False, False),
         (PAIR, True, False, False),
@@ -59,7 +65,9 @@ def successor(failed: SecondaryMachine, record: Ownership) -> SecondaryMachine:
 def test_record_decides_about_replica_and_output(
     record: Ownership, managed: bool, kept: bool, releases_output: bool
 ) -> None:
-    message = Hello(1, 1, INFO, 1, SEED, b"", 1, resume=False, managed=managed)
+    message = Hello(
+        1, 1, INFO, 1, SEED, b"", 1, resume=False, arbiter=ArbiterKind.CLUSTER if managed else ArbiterKind.PAIR
+    )
     assert recovery.is_replica_current(standby(), record, message, 1) == kept
     assert not recovery.is_replica_current(standby(), record, message, None)
     assert not recovery.is_replica_current(standby(final(2)), record, message, 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from checkpointd.ha.ownership import Ownership, Side
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -34,9 +34,9 @@ from tests.support.rigs.secondary_machine import (
 
 def test_hello_stores_term_then_starts_sync() -> None:
     secondary = machine()
-    assert secondary.handle(hello()) == [ev.StoreTerm(1, Side.PEER, 1)]
+    assert secondary.handle(hello()) == [ev.StoreTerm(1, Copy.STALE, 1)]
     assert state(secondary) is SecondaryState.WAITING  # nothing before the term is stored
-    assert secondary.handle(ev.TermStored(1, Side.PEER)) == [ev.BeginSession(1), ev.SendHelloAck(1, 0, None)]
+    assert secondary.handle(ev.TermStored(1, Copy.STALE)) == [ev.BeginSession(1), ev.SendHelloAck(1, 0, None)]
     assert state(secondary) is SecondaryState.SYNCING
 
 
@@ -181,7 +181,7 @@ def test_new_engine_keeps_replica_until_first_commit() -> None:
     feed(secondary, hello(session=2), ev.PartComplete(2, 2, 0, final=False))
     assert state(secondary) is SecondaryState.STANDBY
     feed(secondary, timeout(), ev.ProbeDone(1, DEAD, 0), ev.FenceDone(2, FENCED, 0))
-    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
+    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
 
 
 def test_hello_of_resized_guest_drops_replica() -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, Side
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover
 from checkpointd.secondary.machine import events as ev
 from checkpointd.wire.messages import HandoverOutcome
@@ -33,16 +33,16 @@ def outcome(secondary: SecondaryMachine, epoch: int = 1) -> HandoverOutcome | No
 
 def start_failed() -> SecondaryMachine:
     secondary = in_standby()
-    feed(secondary, HANDOVER, ev.TermStored(2, Side.LOCAL), ev.StartFailed("no memory", 0))
+    feed(secondary, HANDOVER, ev.TermStored(2, Copy.CURRENT), ev.StartFailed("no memory", 0))
     assert state(secondary) is SecondaryState.FAILED
     return secondary
 
 
 def test_handover_promotes_without_a_fence_and_is_running_only_after_the_start() -> None:
     secondary = in_standby()
-    assert feed(secondary, HANDOVER) == [ev.StoreTerm(2, Side.LOCAL, 2, handover=1)]
+    assert feed(secondary, HANDOVER) == [ev.StoreTerm(2, Copy.CURRENT, 2, handover=1)]
     assert feed(secondary, HANDOVER) == []
-    assert feed(secondary, ev.TermStored(2, Side.LOCAL)) == [ev.StartGuest(1)]
+    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
     assert outcome(secondary) is HandoverOutcome.PENDING
     feed(secondary, ev.GuestStarted(7))
     assert outcome(secondary) is HandoverOutcome.RUNNING
@@ -104,19 +104,19 @@ def test_restarted_secondary_with_a_stored_term_is_pending_until_it_has_relinqui
 
 
 @pytest.mark.parametrize(
-    ("term", "owner", "guest_here", "expected"),
+    ("term", "copy", "guest_here", "expected"),
     [
-        (1, Side.PEER, False, HandoverOutcome.DECLINED),  # restarted before the term was stored
-        (2, Side.PEER, False, HandoverOutcome.DECLINED),  # relinquished, or discarded by an operator
-        (1, Side.PEER, None, HandoverOutcome.PENDING),  # the hypervisor does not respond
-        (3, Side.LOCAL, False, HandoverOutcome.PENDING),  # `failover --force` has promoted the disks
-        (3, Side.LOCAL, True, HandoverOutcome.RUNNING),  # and the guest was booted
-        (0, Side.LOCAL, False, HandoverOutcome.PENDING),  # the record was lost
-        (0, Side.LOCAL, True, HandoverOutcome.PENDING),
-        (1, None, False, HandoverOutcome.PENDING),  # the record was restored from a backup
+        (1, Copy.STALE, False, HandoverOutcome.DECLINED),  # restarted before the term was stored
+        (2, Copy.STALE, False, HandoverOutcome.DECLINED),  # relinquished, or discarded by an operator
+        (1, Copy.STALE, None, HandoverOutcome.PENDING),  # the hypervisor does not respond
+        (3, Copy.CURRENT, False, HandoverOutcome.PENDING),  # `failover --force` has promoted the disks
+        (3, Copy.CURRENT, True, HandoverOutcome.RUNNING),  # and the guest was booted
+        (0, Copy.CURRENT, False, HandoverOutcome.PENDING),  # the record was lost
+        (0, Copy.CURRENT, True, HandoverOutcome.PENDING),
+        (1, Copy.UNKNOWN, False, HandoverOutcome.PENDING),  # the record was restored from a backup
     ],
 )
 def test_reply_from_the_record_needs_proof(
-    term: int, owner: Side | None, guest_here: bool | None, expected: HandoverOutcome
+    term: int, copy: Copy, guest_here: bool | None, expected: HandoverOutcome
 ) -> None:
-    assert handover.from_record(Ownership(UUID, term, owner), 1, guest_here=guest_here).outcome is expected
+    assert handover.from_record(Ownership(UUID, term, copy=copy), 1, guest_here=guest_here).outcome is expected

@@ -1,0 +1,55 @@
+"""The record that names a guest's owner and standby in one term. Pure.
+
+An *arbiter* decides the next record, and each host adopts it into its ownership record (ownership.py). No lease and no
+clock is involved: a standby that stops acknowledging has blocked the owner's output, so it only has to be impossible
+that the owner unblocks its output *and* the standby starts the guest. In a cluster, each needs a compare-and-swap in
+etcd from the same record, and only one succeeds. In a pair, the proof is a fence or a handover.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, TypeAlias
+
+from checkpointd.util.codec import serializable
+
+# In a cluster, a host_id(). The record of a pair never leaves its host, and names the other one by its address, as a
+# fence does. A key would not do there: it can be replaced or missing, and on loopback both roles have the same one.
+HostId: TypeAlias = str
+THIS_HOST: Final[HostId] = "this host"  # until the guest joins a cluster
+UNKNOWN_HOST: Final[HostId] = "another host"  # a peer that has not connected yet
+
+
+def host_id(public_key: str) -> HostId:
+    """Return the ID of the host with this CURVE key (Z85). A reinstalled host has a new key, and so is a new host."""
+    return hashlib.sha256(public_key.encode()).hexdigest()[:16]
+
+
+class Cause(StrEnum):
+    """Why a term has begun. (A, B) is a record with the owner A and the standby B."""
+
+    PROTECT = "protect"  # the guest is protected for the first time, or was added to the cluster
+    STANDBY = "standby"  # the owner has chosen another standby, or none: (A, x) to (A, y)
+    BOOT = "boot"  # the owner boots the guest from its disks: (A, x) to (A, none)
+    FAILOVER = "failover"  # the standby has lost contact with the owner: (A, B) to (B, none)
+    SWITCHOVER = "switchover"  # the owner has handed the guest over: (A, B) to (B, none)
+    RELINQUISH = "relinquish"  # the new owner could not start the guest, and has never run it: (B, none) to (A, none)
+    FORCED = "forced"  # an operator's override
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class TermRecord:
+    """Which host may run a guest in one term, and which may fail over."""
+
+    term: int
+    owner: HostId
+    standby: HostId | None
+    cause: Cause
+    previous: HostId | None = None  # after a failover or switchover: the former owner, to which it can be relinquished
+
+    def next(self, owner: HostId, standby: HostId | None, cause: Cause) -> TermRecord:
+        """Return a successor of this record."""
+        return TermRecord(self.term + 1, owner, standby, cause)
