@@ -1,87 +1,52 @@
-"""Decides which guests this secondary accepts, and finds the guests that run on this host."""
+"""The refusals of a HELLO that precede its session, and the guests that run on this host."""
 
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
-from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, HypervisorError, OwnershipError, StateError
-from checkpointd.util.proc import is_this_boot
+from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 
 
-# Bytes of host memory required per pfn of a guest. Many pfns have no page (the p2m of a small PVH guest covers 4 GiB)
-# and cost only one bit per bitmap. Six bitmaps then take at most a sixteenth of the memory.
-MEMORY_PER_PFN = 12
 DOMAIN_CACHE_NS = 500_000_000  # one listing of the domains serves all guests for this long
 
 
-class Admission:
-    """Refuses guests that could not be started here, or whose replica does not fit."""
+class NotReadyError(CheckpointdError):
+    """The readiness check has refused a guest."""
 
-    def __init__(self, hypervisor: Hypervisor, *, in_memory: bool) -> None:
-        """`in_memory`: replicas are kept in memory, not on disk."""
-        self._hypervisor = hypervisor
-        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        self._memory, self._in_memory = memory, in_memory
-        self._max_pfns = memory // MEMORY_PER_PFN
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(str(problem))
+        self.problem = problem
 
-    def require(self, info: DomainInfo, others: int) -> None:
-        """Raise CheckpointdError unless the guest is acceptable beside replicas of `others` pages."""
-        if info.hypervisor != self._hypervisor.name:
-            raise HypervisorError(
-                f"The guest needs the hypervisor {info.hypervisor}, but the secondary uses {self._hypervisor.name}. "
-                "Pair hosts with the same hypervisor, or set --hypervisor."
-            )
-        if info.host.is_machine and is_this_boot(info.host.boot_id):
-            raise HypervisorError(f"{info.name} runs on the secondary's own host. Set --secondary to another host.")
-        if info.p2m_problem:
-            raise CheckpointdError(f"{info.name} is refused: {info.p2m_problem} Restart the guest.")
-        self._hypervisor.require_allowed(info)
-        too_many = self._in_memory and (others + info.ram_pages) * PAGE_SIZE > self._memory
-        if info.nr_pfns > self._max_pfns or too_many:
-            raise CheckpointdError(
-                f"The guest ({info.ram_pages} pages, {info.nr_pfns} pfns) is too large for the secondary's host, where "
-                f"other replicas take {others} pages. Add memory to that host, or use --replica-dir."
-            )
 
-    def check_secondary_vms(self, replica_pages: int, vm_bytes: int) -> str | None:
-        """Return why secondary VMs that take `vm_bytes` do not fit beside replicas of `replica_pages`; None: they do.
+def refuse_clone(info: DomainInfo) -> NoReturn:
+    """Raise HypervisorError for a guest whose UUID is in use on this host, other than through a failover."""
+    raise HypervisorError(
+        f"A guest with the UUID of {info.name} already runs on the secondary's host. If {info.name} is a clone, "
+        "give it a new UUID. Otherwise destroy the other guest first."
+    )
 
-        require() ignores secondary VMs, because a guest without one is still protected.
-        """
-        left = self._memory - (replica_pages * PAGE_SIZE if self._in_memory else 0)
-        if vm_bytes <= left:
-            return None
-        return (
-            f"The secondary's host has {max(left, 0) >> 20} MiB of memory beside its replicas, and its guests in COLO "
-            f"mode need {vm_bytes >> 20} MiB. Add memory to that host, or reduce its --disk-journal."
-        )
 
-    def refuse_clone(self, info: DomainInfo) -> NoReturn:
-        """Raise HypervisorError for a guest whose UUID is in use on this host, other than through a failover."""
-        raise HypervisorError(
-            f"A guest with the UUID of {info.name} already runs on the secondary's host. If {info.name} is a clone, "
-            "give it a new UUID. Otherwise destroy the other guest first."
-        )
-
-    def refuse_managed(self, info: DomainInfo) -> NoReturn:
-        """Raise OwnershipError for the primary of a pair whose guest belongs to this host's cluster."""
-        raise OwnershipError(
-            f"{info.name} belongs to the cluster of the secondary's host. To protect it in a pair, run `checkpointd "
-            f"unprotect {info.name}` first."
-        )
+def refuse_managed(info: DomainInfo) -> NoReturn:
+    """Raise OwnershipError for the primary of a pair whose guest belongs to this host's cluster."""
+    raise OwnershipError(
+        f"{info.name} belongs to the cluster of the secondary's host. To protect it in a pair, run `checkpointd "
+        f"unprotect {info.name}` first."
+    )
 
 
 def refusal_code(error: CheckpointdError) -> str:
     """Return the code of the REFUSED message for this error (docs/reference/wire-protocol.md)."""
     match error:
+        case NotReadyError():
+            return error.problem.code
         case OwnershipError():
             return "managed"
         case StateError():

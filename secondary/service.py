@@ -34,9 +34,8 @@ from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import FailoverRecord, Lineage, Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.term import TermRecord
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
-from checkpointd.hypervisor.capacity import secondary_vm_memory
-from checkpointd.secondary.admission import Admission, LocalDomains, refusal_code
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, HostIdentity, Hypervisor
+from checkpointd.secondary.admission import LocalDomains, NotReadyError, refusal_code, refuse_clone, refuse_managed
 from checkpointd.secondary.disk.quiesce import VolumeQuiescer
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.context import DriverContext, GuardedLink, ReplicaFacts
@@ -51,6 +50,7 @@ from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.preflight import PreflightResponder
+from checkpointd.secondary.readiness import ReadinessCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.util import codec, failpoints
@@ -115,7 +115,7 @@ class SecondaryService:
         self._budget = Budget(options.receive_buffer)
         self._failover_log = FailoverLog(records)
         self._domains = LocalDomains(hypervisor, clock)
-        self._admission = Admission(hypervisor, in_memory=options.replica_dir is None)
+        self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses)
         self._exporter = ImageExporter(options.keep_images) if options.keep_images else None
         self._drivers: dict[str, GuestDriver] = {}  # by UUID
         self._quarantined: dict[str, Quarantine] = {}  # by UUID; these guests have no driver
@@ -145,6 +145,7 @@ class SecondaryService:
             publish=self._publish,
             on_state=self._on_state_change,
             neighbours=self._neighbours,
+            readiness=self._readiness,
             check_vm_memory=self._check_vm_memory,
         )
         for directory in filter(None, (options.replica_dir, options.keep_images)):
@@ -165,7 +166,9 @@ class SecondaryService:
             tick_s=tick_ns / 1e9,
             clock=clock,
         )
-        self._preflight = PreflightResponder(options, hypervisor, GuardedLink(self._server, _log_check_error))
+        self._preflight = PreflightResponder(
+            options, hypervisor, self._readiness, GuardedLink(self._server, _log_check_error)
+        )
         with ExitStack() as undo:
             undo.callback(self.close)
             self._load()
@@ -445,7 +448,7 @@ class SecondaryService:
             with self._isolating(message.info.uuid):
                 self._on_hello(peer, message)
         elif isinstance(message, messages.CheckRequest):
-            with self._reporting(message.uuid):
+            with self._reporting(message.info.uuid):
                 self._on_check_request(peer, header, message)
         elif isinstance(message, messages.StartRequest):
             with self._isolating(message.uuid):
@@ -484,10 +487,10 @@ class SecondaryService:
         return next((each for each in self._quarantined.values() if each.owns(peer, header)), None)
 
     def _on_check_request(self, peer: Peer, header: Header, check: messages.CheckRequest) -> None:
-        driver = self._drivers.get(check.uuid)
-        guest_here = self._runs_other_domain(check.uuid, check.domain) is not False
-        facts = driver.replica_facts(check.domain) if driver else ReplicaFacts()
-        if quarantine := self._quarantined.get(check.uuid):
+        driver = self._drivers.get(check.info.uuid)
+        guest_here = self._runs_other_domain(check.info.uuid, identity_of(check.info)) is not False
+        facts = driver.replica_facts(identity_of(check.info)) if driver else ReplicaFacts()
+        if quarantine := self._quarantined.get(check.info.uuid):
             facts = ReplicaFacts(problem=quarantine.reason)
         self._preflight.respond(peer, header, check, guest_here=guest_here, facts=facts)
 
@@ -587,7 +590,7 @@ class SecondaryService:
             if hello.arbiter is ArbiterKind.CLUSTER and not self._admits_managed(peer, hello, record, driver):
                 return
             if record.arbiter is ArbiterKind.CLUSTER and hello.arbiter is ArbiterKind.PAIR:
-                self._admission.refuse_managed(info)
+                refuse_managed(info)
             if driver is not None and driver.managed and hello.arbiter is ArbiterKind.PAIR:
                 self._remove_driver(driver)
                 driver = None
@@ -597,14 +600,16 @@ class SecondaryService:
                 if driver is not None:
                     driver.on_hello_during_exit()
                 return  # the next process answers
-            self._admission.require(info, self._other_replica_pages(driver, info))
+            admitted = failed_over or (driver is not None and driver.ram_pages >= info.ram_pages)
+            if problem := self._readiness.problem_without_blocking(info, admitted=admitted):
+                raise NotReadyError(problem)
             # The hypervisor is not queried for a guest that has a session or a replica here.
             here = self._runs_other_domain(uuid, identity_of(info), quiet=retry) if idle or failed_over else False
             if here is None:  # a wrong reply would pause the guest on the primary, or let it run twice
                 self._unanswered[uuid] = (peer, hello)
                 return
             if here and not (record.generations or failed_over or hello.arbiter is ArbiterKind.CLUSTER):
-                self._admission.refuse_clone(info)  # otherwise the lineage of the two copies decides
+                refuse_clone(info)  # otherwise the lineage of the two copies decides
             driver = driver or self._admit(record)
         except CheckpointdError as error:
             log.error("%s: Refused the primary: %s", uuid, error)
@@ -641,22 +646,9 @@ class SecondaryService:
         driver.disconnect()
         driver.close()
 
-    def _other_replica_pages(self, driver: GuestDriver | None, info: DomainInfo) -> int:
-        """Count the pages of the other replicas. Return 0 if this guest's replica already has its memory, or if the
-        guest has failed over: its primary must be refused for that reason, however little memory there is.
-        """
-        if driver is not None and (driver.ram_pages >= info.ram_pages or driver.failed_over):
-            return 0
-        return self._replica_pages(without=driver)
-
-    def _replica_pages(self, *, without: GuestDriver | None = None) -> int:
-        pages = self._each(lambda each: 0 if each is without else each.ram_pages)
-        return sum(pages) + sum(each.ram_pages for each in self._quarantined.values())
-
     def _check_vm_memory(self) -> str | None:
-        journal = self._options.disk_journal
-        vm_bytes = sum(secondary_vm_memory(info, journal) for info in self._each(lambda each: each.secondary_vm_guest))
-        return self._admission.check_secondary_vms(self._replica_pages(), vm_bytes)
+        reserved = sum(each.status.reserved_bytes for each in self._snapshots.values())
+        return self._readiness.secondary_vm_shortage(self._each(lambda each: each.secondary_vm_guest), reserved)
 
     def _admit(self, record: Ownership) -> GuestDriver:
         """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
@@ -731,7 +723,7 @@ class SecondaryService:
             metrics.follow_snapshot(partial(self._read_snapshot, uuid))
             metrics.follow_split_brain(partial(self._has_conflict, uuid))
         self._snapshots[uuid] = StatusSnapshot(
-            status=status,
+            status=replace(status, reserved_bytes=source.ram_pages * PAGE_SIZE),
             alarms=metrics.alarms,
             peer_connected=peer_connected,
             protection_since=protection_since(previous, status),

@@ -14,7 +14,7 @@ from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 
 if TYPE_CHECKING:
-    from checkpointd.primary.preflight.result import CheckResult
+    from checkpointd.util.check_result import CheckResult
 
 SCHEMA = 2  # of --json; increases when a field is removed or changes its meaning
 
@@ -50,16 +50,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     parsed = options.load(PrimaryOptions, args)
-    from checkpointd.primary.preflight.gather import (
-        gather,  # imported late, so that invalid options are reported quickly
-    )
+    # Imported late, so that invalid options are reported quickly.
+    from checkpointd.primary.preflight.gather import gather, gather_for_standby
     from checkpointd.primary.preflight.local_checks import exit_code, run_checks
 
     defaults = PrimaryOptions()
     membership = Membership.load(parsed.state_dir) if parsed.secondary == defaults.secondary else None
     if membership and parsed.namespace == defaults.namespace:
         parsed = replace(parsed, namespace=membership.name)
-    results = run_checks(gather(parsed, in_cluster=membership is not None))
+    results = run_checks(gather_for_standby(parsed) if membership else gather(parsed))
     code = exit_code(results)
     if args.json:
         print(json.dumps({"schema": SCHEMA, "exit_code": code, "items": [asdict(result) for result in results]}))

@@ -182,6 +182,7 @@ class ReplicaStatus(GuestStatus):
     last_heartbeat_age_ns: int | None = None  # time since the last message from the primary
     stalls: int = 0  # how often the secondary itself stalled, and so could not measure the peer timeout
     replica_bytes: int = 0  # size of the memory replica
+    reserved_bytes: int = 0  # the size to which it can grow; 0 without a session or replica
     unverified: tuple[str, ...] = ()  # requirements of a failover that cannot be tested in advance
     fence_problem: Problem | None = None  # why fencing would fail
     suspect: Problem | None = None  # why the replica may be incorrect

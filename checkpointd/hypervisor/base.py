@@ -13,9 +13,11 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
+
+from checkpointd.util.domain_info import CpuPolicy
 
 # Re-exported for the users of this interface.
 from checkpointd.util.domain_info import DomainInfo as DomainInfo
@@ -277,6 +279,20 @@ class Backend(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """Memory and processor of one host. Sizes are in bytes."""
+
+    memory_free: int  # available to a process; on Xen: to a process in dom0
+    guest_memory_free: int  # available to a new guest; on Xen: not assigned to any domain; otherwise memory_free
+    xen: str = ""  # running Xen version, such as "4.17"; "": not a Xen host
+    cpu: CpuPolicy = field(default_factory=CpuPolicy)  # the maximum CPU policy for guests
+    ballooned: bool = False  # dom0 is PVH: each mapped guest page consumes a page of dom0's memory
+    mappable: int | None = None  # the most guest memory that one process can map; None: no limit
+    # What Xen has assigned to the domains of each guest, by UUID. Warm domains and secondary VMs count too.
+    domains: Mapping[str, int] = field(default_factory=dict)
+
+
 class Hypervisor(Protocol):
     """A host's hypervisor and toolstack: finds, attaches to, destroys and starts guests."""
 
@@ -410,6 +426,18 @@ class Hypervisor(Protocol):
         """Destroy the secondary VMs that dead secondary processes have left, except those of an unfinished failover,
         which Restorer.resume() handles. Call this before any guest has a Restorer. Logs errors.
         """
+        ...
+
+    def with_requirements(self, info: DomainInfo) -> DomainInfo:
+        """Add `cpu` and `emulator` to a result of find(). May start a process. Raises HypervisorError."""
+        ...
+
+    def capacity(self) -> Capacity:
+        """Measure this host, without blocking. Thread-safe. Raises HypervisorError."""
+        ...
+
+    def emulator_version(self) -> str:
+        """Return the version of QEMU for HVM guests, such as "7.2.22"; "": there is none. May start a process."""
         ...
 
     def check_can_restore(self, config: str) -> Problem | None:
@@ -561,7 +589,7 @@ class SecondaryVm(Protocol):
 class Restorer(Protocol):
     """Starts one guest from its replica, and prepares for that while epochs arrive.
 
-    Only status(), check_can_restore(), unverified() and problem() are thread-safe.
+    Only status(), unverified() and problem() are thread-safe.
     """
 
     def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
@@ -624,12 +652,6 @@ class Restorer(Protocol):
 
     def status(self) -> WarmDomainStatus | None:
         """Return the state of the warm domain, or None if this backend has none to report."""
-        ...
-
-    def check_can_restore(self, info: DomainInfo, in_memory: int) -> Problem | None:
-        """Check that this host can run the guest. `in_memory`: bytes of host memory that the replica occupies; 0: none
-        or unknown. May block on file systems.
-        """
         ...
 
     def unverified(self, info: DomainInfo) -> list[str]:

@@ -1,47 +1,24 @@
-"""Measures a host's free memory and CPU features, for `checkpointd check`."""
+"""Measures the memory that a process of this host can allocate and map."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import os
 from pathlib import Path
 from typing import Final
 
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
-from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import HypervisorError
 
 _MEMINFO: Final = Path("/proc/meminfo")
 _MAP_COUNT: Final = Path("/proc/sys/vm/max_map_count")
 
 
-@dataclass(frozen=True, slots=True)
-class Capacity:
-    """Memory and processor of one host. Sizes are in bytes."""
-
-    memory_free: int  # available to a process; on Xen: to a process in dom0
-    guest_memory_free: int  # available to a new guest; on Xen: not assigned to any domain; otherwise memory_free
-    xen: str = ""  # running Xen version, such as "4.17"; "": not a Xen host
-    cpu: CpuPolicy = field(default_factory=CpuPolicy)  # the maximum CPU policy for guests
-    ballooned: bool = False  # dom0 is PVH: each mapped guest page consumes a page of dom0's memory
-    mappable: int | None = None  # the most guest memory that one process can map; None: no limit
-    emulator: str = ""  # version of the device model (QEMU) for HVM guests, such as "7.2.22"; "": not installed
-
-
 # Default mapping limit, in bytes, where each mapped page consumes a page of dom0's memory.
 MAPPED_WITH_MEMORY: Final = 1 << 30
-
-
+# Bytes of metadata for each pfn of the p2m, holes included: up to twelve bitmaps, and the table of mapped extents.
+PER_PFN: Final = 2
 # Bytes for one guest's comparator: its three queues, and as much as one of them for its flow tables.
 COMPARATOR_MEMORY: Final = 128 << 20
-
-
-def secondary_vm_memory(info: DomainInfo, disk_journal: int) -> int:
-    """Return the most bytes that COLO adds to a guest's replica on the secondary; on Xen, in dom0. That is the
-    comparator, the disk overlay, and the VM's own memory unless Xen provides it. `disk_journal`: the secondary's
-    option.
-    """
-    ram = 0 if info.hypervisor == "xen" else info.ram_pages * PAGE_SIZE
-    return COMPARATOR_MEMORY + (disk_journal if info.disks else 0) + ram
 
 
 def mapping_limit(hypervisor: str, guest_bytes: int, wanted: int | None) -> int:
@@ -65,24 +42,9 @@ def mappable() -> int:
     return int(_MAP_COUNT.read_text(encoding="ascii")) // 2 * EXTENT_PAGES * PAGE_SIZE
 
 
-def measure(hypervisor: str) -> Capacity:
-    """Measure this host. `hypervisor` is "xen" or "embedded". Raises HypervisorError."""
-    memory = available_memory()
-    if hypervisor != "xen":
-        return Capacity(memory, memory)
-    from checkpointd.hypervisor.xen import inspection  # only on a Xen host
-    from checkpointd.hypervisor.xen.toolstack import requirements
-
-    host = inspection.inspect_host()
-    return Capacity(
-        memory,
-        host.guest_memory_free,
-        host.xen,
-        host.cpu,
-        host.ballooned,
-        mappable(),
-        emulator=requirements.device_model_version(),
-    )
+def total_memory() -> int:
+    """Return the bytes of memory that this kernel has; on Xen, that of dom0."""
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 def available_memory() -> int:

@@ -132,6 +132,37 @@ class DomainInfo:
         return max(self.ram_pages, configured if isinstance(configured, int) else 0)
 
     @property
+    def vcpus(self) -> int:
+        """The most vCPUs that the guest can have."""
+        configured = self.config.get("vcpus")
+        return max(1, configured if isinstance(configured, int) else 0)
+
+    @property
+    def xen_version(self) -> str:
+        """The version of the Xen that runs the guest, such as "4.17"; "": none."""
+        return str(self.config.get("xen", ""))
+
+    @property
+    def cpu(self) -> CpuPolicy:
+        """The guest's CPU. It is unknown without Hypervisor.with_requirements()."""
+
+        def words(key: str) -> tuple[int, ...]:
+            return tuple(int(word, 16) for word in re.findall("[0-9a-f]{8}", str(self.config.get(key, ""))))
+
+        return CpuPolicy(words("cpu_features"), words("cpu_leaves"))
+
+    @property
+    def emulator(self) -> str | None:
+        """The version of the guest's QEMU, from Hypervisor.with_requirements(). "": unknown; None: none is required."""
+        return str(self.config["emulator"]) if "emulator" in self.config else None
+
+    def requiring(self, cpu: CpuPolicy, emulator: str | None) -> DomainInfo:
+        """Return this description with these values of `cpu` and `emulator`."""
+        features, leaves = (":".join(f"{word:08x}" for word in words) for words in (cpu.features, cpu.leaves))
+        config = {**self.config, "cpu_features": features, "cpu_leaves": leaves}
+        return replace(self, config=config if emulator is None else {**config, "emulator": emulator})
+
+    @property
     def max_pfns(self) -> int:
         """The largest `nr_pfns` that is accepted for this guest."""
         return 2 * self.max_pages + P2M_SLACK

@@ -17,6 +17,7 @@ from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import SAMPLE_BYTES, ContentReport, Reading
 from checkpointd.util import codec
+from checkpointd.util.check_result import CheckResult, Verdict
 from checkpointd.util.codec import (
     PRINTABLE,
     CodecError,
@@ -33,13 +34,10 @@ from checkpointd.util.domain_info import (
     DISKS_MAX,
     GENERATIONS_MAX,
     ArbiterKind,
-    DiskSizes,
     DomainInfo,
-    DomainName,
     EndReason,
     HostIdentity,
     Identifier,
-    Setting,
     Uuid,
 )
 from checkpointd.util.problem import Problem
@@ -62,7 +60,6 @@ from checkpointd.wire.resync_state import ResumePoint
 SEED_BYTES: Final = 32
 STATIC_RECORDS_MAX: Final = 128 << 10  # bytes; a PVH guest has under 4 KiB, mostly CPUID
 TEXT_MAX: Final = 1024  # characters of a text for the operator
-FEATURES_MAX: Final = 4096  # characters; a 32-bit word takes 9, and Xen 4.20 has 19 words
 RANGES_MAX: Final = 4096  # ranges in one Missing; if a part has more gaps, Missing lists coarser ranges
 POINTS_MAX: Final = 16  # ranges of sync points in a baseline; a change log has half as many
 EXTENTS_MAX: Final = 64  # of one disk in a ContentRequest; a journal or change log has at most 24 samples
@@ -95,6 +92,16 @@ class _BoundedProblem(NamedTuple):
     code: Annotated[str, Length(1, 64), _KEBAB_CASE]
     message: _Text
     hint: _Text
+
+
+@serializable
+class _BoundedResult(NamedTuple):
+    name: _Keyword
+    verdict: Verdict
+    code: Annotated[str, Length(1, 64), _KEBAB_CASE]
+    message: _Text
+    hint: _Text
+    exit_code: Annotated[int, Range(0, 99)]
 
 
 @serializable
@@ -131,6 +138,7 @@ def _ascend_with_gaps(ranges: Iterable[tuple[int, int]]) -> bool:
 
 
 _Problem: TypeAlias = Annotated[Problem, EncodedAs(_BoundedProblem, lambda problem: problem, lambda it: Problem(*it))]
+_CheckResult: TypeAlias = Annotated[CheckResult, EncodedAs(_BoundedResult, lambda it: it, lambda it: CheckResult(*it))]
 _Baselines: TypeAlias = Annotated[
     Mapping[int, Baseline],
     EncodedAs(Mapping[Annotated[int, Range(0, DISKS_MAX - 1)], _PackedBaseline], _pack_baselines, _unpack_baselines),
@@ -283,14 +291,9 @@ class ColoRequest:
 class CheckRequest:
     """Asks whether the secondary could protect a guest. It belongs to no session, and the secondary stores nothing."""
 
-    uuid: Annotated[str, Length(36, 36), PRINTABLE]
-    name: DomainName
-    boot_id: _ShortText  # of the sender's host; see HostIdentity
-    config: Setting = ""  # DomainInfo.restore_config
-    domain: _DomainIdentity = ""  # identity_of() the guest's domain; "": there is no guest
-    volumes: Setting = ""  # the backend's description of a Xen guest's replicated volumes; "": it has none
-    disks: DiskSizes = field(default_factory=dict)  # as in DomainInfo
+    info: DomainInfo
     generations: _Generations = ()  # as in Hello
+    colo: bool = False  # as in Hello
 
 
 @serializable
@@ -514,33 +517,20 @@ class FenceStatus(StrEnum):
 @serializable
 @dataclass(frozen=True, slots=True)
 class CheckReply:
-    """The reply to a CheckRequest. It describes the secondary and its host. Sizes are in bytes."""
+    """The reply to a CheckRequest."""
 
     release: _ShortText  # of checkpointd
-    hypervisor: _Keyword  # "xen" or "embedded"
-    xen: _ShortText  # version of Xen, such as "4.17"; "": there is no Xen
-    memory_free: Count  # available to the daemon; on Xen, in dom0
-    guest_memory_free: Count  # available to a guest; on Xen, in the hypervisor
-    replica_storage: _Keyword  # "disk" with --replica-dir, otherwise "memory"
-    disk_free: Count  # in --replica-dir
-    receive_buffer: Count  # the daemon's --receive-buffer
-    cpu_features: Annotated[
-        str, Length(0, FEATURES_MAX), PRINTABLE
-    ]  # hex_words() of the maximum feature set of a guest
-    cpu_leaves: _ShortText  # hex_words() of the highest CPUID leaves: basic, subleaf of leaf 7, extended
+    readiness: Annotated[tuple[_CheckResult, ...], Length(0, 32)]  # see secondary/readiness.py
     fence: FenceStatus
     guest_here: bool  # a domain with the guest's UUID exists on this host
     starts_at_boot: bool  # a domain with the guest's UUID or name is started when this host boots
     clock_ns: Count  # the host's wall clock
     fence_detail: Annotated[str, FreeText(512)] = ""  # the fence method, or why it would fail
-    start_problem: _Problem | None = None  # why this host could not start the guest
     announce_problem: _Problem | None = None  # why it could not announce the guest's addresses after a failover
     split_brain: _Problem | None = None  # why the secondary would refuse to replace its copy of the guest
     protected_from: _Text = ""  # the host of another domain with the guest's UUID that is protected here; "": none
-    emulator: _ShortText = ""  # version of the device model (QEMU) for HVM guests, such as "7.2.22"; "": none
     shared_link: _Problem | None = None  # this host's guests share its link to the requesting host
     unverified: _Text = ""  # requirements of a failover that cannot be tested in advance
-    disk_journal: Count = 0  # the daemon's --disk-journal; 0: unknown
 
 
 @serializable
@@ -550,16 +540,6 @@ class StartReply:
 
     objection: _Problem | None = None  # its code is a value of ha.arbiter.RefusalCode
     extents: _Extents = field(default_factory=dict)  # if not empty, repeat the request with their content
-
-
-def hex_words(words: Iterable[int]) -> str:
-    """Format 32-bit words as in CheckReply.cpu_features: "0183fbff:..."."""
-    return ":".join(f"{word:08x}" for word in words)
-
-
-def parse_words(text: str) -> tuple[int, ...]:
-    """The inverse of hex_words()."""
-    return tuple(int(word, 16) for word in text.split(":") if word)
 
 
 FromPrimary: TypeAlias = (

@@ -5,10 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.base import DomainInfo
-from checkpointd.hypervisor.capacity import Capacity
+from checkpointd.hypervisor.base import Capacity, DomainInfo
 from checkpointd.hypervisor.xen.devices.attached import Device
-from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import CheckReply
@@ -47,8 +45,6 @@ class DomainFacts:
     dirty_log_problem: Problem | None = None  # why the dirty log cannot be enabled
     devices: tuple[Device, ...] = ()
     pod_pages: int = 0  # populate-on-demand pages that are not backed by memory yet
-    vcpus: int = 1
-    cpu: CpuPolicy = field(default_factory=CpuPolicy)  # the CPU features visible to the guest
     # The vifs whose output cannot be buffered, by their name in dom0.
     obstacles: InterfaceProblems = field(default_factory=dict)
     boot_file: str = ""  # the file that makes this host start the guest at boot; "": none
@@ -78,7 +74,7 @@ class PrimaryConfig:
     unsafe_disk: bool
     unsafe_output: bool
     unsafe_untested_xen: bool
-    secondary: str  # its address
+    secondary: str  # its address; "": the cluster has not chosen one
     has_peer_fence: bool = False
     peer_fence_problem: Problem | None = None  # why fencing the secondary's host would fail
     interval: int = 0  # ns; the longest time between two epochs; 0: unknown
@@ -103,5 +99,5 @@ class Facts:
     capacity: Capacity | CheckpointdError | None = None  # of this host
     keys_error: CheckpointdError | None = None
     peer: PeerFacts | CheckpointdError | None = None  # None: the secondary was not queried
-    in_cluster: bool = False  # etcd decides a failover, so no fence is needed
-    no_secondary: Problem | None = None  # none was specified, and none runs on this host
+    needs_fence: bool = True  # the guest's arbiter needs a fence for a failover
+    no_secondary: Problem | None = None  # why there is no reply, if that is no error

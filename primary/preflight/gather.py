@@ -12,8 +12,6 @@ import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
-from uuid import UUID
 
 import checkpointd
 from checkpointd import native
@@ -28,7 +26,6 @@ from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import PeerAddress
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason, Hypervisor, UnsafeOptions
-from checkpointd.hypervisor.capacity import measure
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.hypervisor.xen import inspection
@@ -38,29 +35,28 @@ from checkpointd.primary import main
 from checkpointd.primary.preflight.client import TIMEOUT, query_secondary
 from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
 from checkpointd.util import codec
-from checkpointd.util.domain_info import ArbiterKind, identity_of
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckRequest
 from checkpointd.wire.sockets import new_context
 
-NIL_UUID: Final = str(UUID(int=0))  # sent in CHECK if the guest was not found
 
-
-def gather(options: PrimaryOptions, timeout: float = TIMEOUT, *, in_cluster: bool = False) -> Facts:
-    """Gather all available facts. `timeout`: see query_secondary(). `in_cluster`: the secondary is the guest's standby,
-    and none is queried if it has none.
-    """
+def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
+    """Gather all available facts, for the secondary in `options`. `timeout`: see query_secondary()."""
     facts, generations = gather_local(options)
-    if not in_cluster:
-        return _with_peer(facts, options, timeout, generations)
-    facts = replace(facts, in_cluster=True)
+    return _with_peer(facts, options, timeout, generations)
+
+
+def gather_for_standby(options: PrimaryOptions) -> Facts:
+    """Like gather(), for the standby that the cluster has chosen. None is queried if the guest has none."""
+    facts, generations = gather_local(options)
+    facts = replace(facts, needs_fence=False)
     if not isinstance(facts.domain, DomainFacts) or not (peer := _standby(options, facts.domain.info.uuid)):
-        return facts
+        return replace(facts, config=replace(facts.config, secondary=""))
     secondary = SecondaryAddress(peer.host, peer.port, peer.bulk_port)
     facts = replace(facts, config=replace(facts.config, secondary=str(secondary)))
-    return _with_peer(facts, replace(options, secondary=secondary), timeout, generations, peer.key)
+    return _with_peer(facts, replace(options, secondary=secondary), TIMEOUT, generations, peer.key)
 
 
 def _standby(options: PrimaryOptions, uuid: str) -> PeerAddress | None:
@@ -105,10 +101,10 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
         facts = replace(facts, native_error=error)
     generations: tuple[str, ...] = ()
     try:
-        facts = replace(facts, capacity=measure(kind))
         # Accept any Xen version here. The checks report the result of its self-test.
         allow = UnsafeOptions(disk=True, output=True, untested=True)
         hypervisor = choose_hypervisor(kind, options.run_dir, options.namespace, allow)
+        facts = replace(facts, capacity=hypervisor.capacity())
     except CheckpointdError as error:
         facts = replace(facts, hypervisor_error=error)
     else:
@@ -142,7 +138,7 @@ def _self_test(run_dir: Path) -> CheckpointdError | None:
 def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | CheckpointdError:
     try:
         domid, uuid = locate_guest(hypervisor, options)
-        info = hypervisor.find(domid=domid, uuid=uuid)
+        info = hypervisor.with_requirements(hypervisor.find(domid=domid, uuid=uuid))
         domain = _xen_domain(info, options.run_dir) if info.hypervisor == "xen" else _embedded_domain(info)
     except CheckpointdError as error:
         return error
@@ -210,8 +206,6 @@ def _xen_domain(info: DomainInfo, run_dir: Path) -> DomainFacts:
         inspected.dirty_log_problem,
         devices,
         inspected.pod_pages,
-        int(described.max_vcpu_id) + 1,
-        inspected.cpu,
         obstacles_for(info.domid, devices),
         str(autostart.starts_at_boot(info.uuid, info.name) or ""),
         missing_modules(),
@@ -242,20 +236,10 @@ def _with_peer(
         keys, endpoint = main.client_keys(options, key)
     except CheckpointdError as error:
         return replace(facts, keys_error=error)
-    info = facts.domain.info if isinstance(facts.domain, DomainFacts) else None
-    check = CheckRequest(NIL_UUID, "", boot_id())
-    if info:
-        volumes = str(info.config.get("volumes", ""))
-        check = replace(
-            check,
-            uuid=info.uuid,
-            name=info.name,
-            config=info.restore_config,
-            domain=identity_of(info),
-            volumes=volumes,
-            disks=dict(info.disks),
-            generations=generations,
-        )
+    # The guest controls `nr_pfns`, and the protocol has no encoding for an invalid value.
+    if not isinstance(facts.domain, DomainFacts) or not 0 < facts.domain.info.nr_pfns <= facts.domain.info.max_pfns:
+        return replace(facts, no_secondary=Problem("no-secondary", "Not queried, because of the refusal above."))
+    check = CheckRequest(facts.domain.info, generations, facts.config.colo)
     context = new_context()
     try:
         found = query_secondary(context, endpoint, keys, check, timeout)

@@ -11,25 +11,14 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.config import CHECKPOINT_BUFFERS
 from checkpointd.devices.block.capture.nbd_server import RING_BYTES
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, UnsafeOptions
-from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, Capacity
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Capacity, UnsafeOptions
+from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, PER_PFN
 from checkpointd.hypervisor.xen.devices.attached import DISK, NETWORK, PASSTHROUGH, Device, check_devices
 from checkpointd.hypervisor.xen.toolstack.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.primary.preflight.peer_checks import check_secondary
-from checkpointd.primary.preflight.result import (
-    MIB,
-    PER_PFN,
-    CheckResult,
-    Verdict,
-    failed,
-    mib,
-    ok,
-    refused,
-    unknown,
-    warning,
-)
+from checkpointd.util.check_result import MIB, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
 
 if TYPE_CHECKING:
@@ -57,7 +46,7 @@ def run_checks(facts: Facts) -> list[CheckResult]:
         results += _guest(domain, facts)
     if facts.keys_error:
         results.append(failed("keys", facts.keys_error))
-    elif not facts.in_cluster:
+    elif facts.config.secondary:
         results.append(ok("keys", "This host has a key pair and the secondary's public key."))
     if isinstance(capacity, CheckpointdError):
         results.append(failed("memory", capacity))
@@ -69,7 +58,7 @@ def run_checks(facts: Facts) -> list[CheckResult]:
         results += check_secondary(peer, facts)
     elif facts.keys_error:
         results.append(unknown("secondary", "no-keys", "Not queried, because a key is missing.", "Fix `keys` first."))
-    elif facts.in_cluster:
+    elif not facts.config.secondary:
         results.append(ok("standby", "None yet. `checkpointd protect` chooses one, and checks it."))
     elif problem := facts.no_secondary:
         results.append(unknown("secondary", problem.code, problem.message, problem.hint))

@@ -11,7 +11,6 @@ the volumes as it arrives. The memory replica is invalidated first, and an undo 
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -221,14 +220,6 @@ class GuestDisks:
             return None
         self.volume_problem = problem
         return problem
-
-    def check_directory(self) -> Problem | None:
-        """Check that a failover could write its files beside the journal. Blocks while that file system does."""
-        directory = self._journal.parent
-        if self._store is None or (directory.is_dir() and os.access(directory, os.W_OK)):
-            return None
-        text = f"{directory} is not a writable directory, so a failover could not record the state of the disks."
-        return Problem("record-unwritable", text, "Check its file system.")
 
     @property
     def stall(self) -> Stall | None:

@@ -13,6 +13,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.secondary.readiness import ReadinessCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.clock import Clock
 from checkpointd.util.problem import Problem
@@ -97,6 +98,7 @@ class DriverContext:
     on_state: Callable[[StateChange], None]  # called after `publish`
     # (UUID, the guest's host): the other guests that a fence of this guest would stop too.
     neighbours: Callable[[str, HostIdentity], list[PeerLiveness]]
+    readiness: ReadinessCheck
     check_vm_memory: Callable[[], str | None]  # why the secondary VMs of all guests do not fit into this host's memory
 
 

@@ -114,6 +114,7 @@ class GuestDriver:
             f"monitor-{uuid[:8]}",
             self._fencer,
             worker,
+            context.readiness,
             fencer_jobs=self._fencer_jobs,
             post=link.post,
             clock=clock,
@@ -373,7 +374,7 @@ class GuestDriver:
 
     def _check_can_start(self, hello: messages.Hello) -> Problem | None:
         """Return why a promotion would fail now. Fencing does not count. May hang."""
-        return self._storage_stall() or self._worker.problem() or self._worker.check_can_restore(hello.info)
+        return self._storage_stall() or self._worker.problem() or self._context.readiness.problem(hello.info)
 
     def on_bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
         """Handle a bulk frame of the current session and term. Raises FrameError."""

@@ -9,6 +9,7 @@ from typing import Final
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.secondary.readiness import ReadinessCheck
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.jobs import JobThread
 from checkpointd.util.problem import Problem
@@ -88,6 +89,7 @@ class FailoverMonitor:
         name: str,
         fencer: Fencer,
         worker: ReplicaWorker,
+        readiness: ReadinessCheck,
         *,
         fencer_jobs: JobThread,
         post: Callable[[Callable[[], None]], None],
@@ -99,6 +101,7 @@ class FailoverMonitor:
         self.due_ns: int | None = None  # of the next check; None: one is running, or no session has started
         self._fencer = fencer
         self._worker = worker
+        self._readiness = readiness
         self._fencer_jobs = fencer_jobs
         self._clock = clock
         self._report = report
@@ -150,5 +153,5 @@ class FailoverMonitor:
     def _check(self) -> Problem | None:
         """Test the fence and this host's resources. May hang."""
         assert self._info is not None, "a session has started"
-        fence, host = self._fencer.test_fence(), self._worker.check_can_restore(self._info)
+        fence, host = self._fencer.test_fence(), self._readiness.problem(self._info)
         return Problem(fence.code, f"{fence} {host}") if fence and host else fence or host

@@ -8,7 +8,6 @@ the disks, on which that depends. Other threads may call only the methods under 
 from __future__ import annotations
 
 import logging
-import shutil
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -101,7 +100,7 @@ class ReplicaWorker:
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
         self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
         self._intact = True  # no commit or audit of the replica has failed
-        self.nbytes = 0  # size of the image at the last commit; readable from any thread
+        self.nbytes = 0  # size of the image; readable from any thread
 
     # ------------------------------------------------------------ thread-safe
 
@@ -114,31 +113,9 @@ class ReplicaWorker:
         """Whether replicas are kept in memory, not on disk."""
         return self._replica_dir is None
 
-    def check_can_restore(self, info: DomainInfo) -> Problem | None:
-        """Check that this host could start the guest. May block on file systems."""
-        problem = self._restorer.check_can_restore(info, self.nbytes if self.in_memory else 0)
-        return problem or self.disks.check_directory() or self._check_manifest_space(info)
-
     def unverified(self, info: DomainInfo) -> list[str]:
         """List the requirements of a failover that cannot be tested in advance."""
         return self._restorer.unverified(info)
-
-    def _check_manifest_space(self, info: DomainInfo) -> Problem | None:
-        directory = self._replica_dir
-        if directory is None:
-            return None
-        try:
-            free = shutil.disk_usage(directory).free
-        except OSError as error:
-            return Problem(
-                "replica-dir-unusable",
-                f"Cannot access the replica directory {directory}: {error.strerror}.",
-                "Check that it exists, is mounted, and is accessible to the secondary.",
-            )
-        if free < ImageManifest.max_bytes(info.nr_pfns):
-            text = f"{directory} is full. A crash of the secondary during a failover would lose the replica."
-            return Problem("replica-dir-full", text, "Free some space there.")
-        return None
 
     def problem(self) -> Problem | None:
         """Return why a promotion of the complete replica is likely to fail."""
@@ -214,6 +191,8 @@ class ReplicaWorker:
         )
         replica.decompress(part, self._key)
         replica.admit(part)
+        if not part.final:  # otherwise the commit does this, after the ack
+            self.nbytes = replica.size
 
     def commit(self, part: Part) -> CommitDone | CommitFailed:
         """Commit an admitted final part, and return the result as an event."""

@@ -13,6 +13,7 @@ from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.native import DigestKey
+from checkpointd.util.check_result import refused
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
@@ -65,7 +66,7 @@ CONTROL: list[m.Message] = [
     m.SwitchoverRequest(),
     m.Handover(12, _UUID),
     m.ColoRequest(2),
-    m.CheckRequest(_UUID, "web", "0b9f3a2e-boot", "{}", "domain", "{}", {"xvda": 4096}, ("0011223344556677",)),
+    m.CheckRequest(_INFO, ("0011223344556677",), colo=True),
     m.StartRequest(_UUID, ("0011223344556677",), "domain", discarded=True),
     m.HelloAck(SESSION, TERM, 10, 9, True, 1 << 30, _HOST, _DISKS),
     m.Refused(SESSION, TERM, "busy", "Another engine protects this guest."),
@@ -83,12 +84,13 @@ CONTROL: list[m.Message] = [
     m.HandoverReply(m.HandoverOutcome.DECLINED, _PROBLEM),
     m.ColoReport(2, m.SecondaryVmState.DIVERGED, 12, 1000, "payload", _PROBLEM, lost=True),
     m.CheckReply(
-        *("1.0", "xen", "4.17", 1 << 30, 1 << 34, "disk", 1 << 40, 1 << 29, "0183fbff", "0000000d"),
+        "1.0",
+        (refused("peer memory", "insufficient-memory", "It does not fit.", "Add memory."),),
         fence=m.FenceStatus.READY,
         guest_here=False,
         starts_at_boot=True,
         clock_ns=1_700_000_000_000_000_000,
-        start_problem=_PROBLEM,
+        announce_problem=_PROBLEM,
     ),
     m.StartReply(_PROBLEM),
 ]

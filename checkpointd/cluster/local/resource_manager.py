@@ -165,6 +165,7 @@ class LocalHost:
         self._starting = threading.Lock()  # protects the next one
         self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
         self._preparing = threading.Lock()  # protects the next one, and the volumes
+        self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
         self._prepared: dict[str, tuple[float, DomainInfo, Hashable]] = {}  # by UUID: the last passed check
 
     def _now(self) -> float:
@@ -184,6 +185,7 @@ class LocalHost:
         with self._observing:
             uuids = sorted({*state.guests, *self.records.uuids()})
             daemons = self._query_daemons(uuids)
+            self._replicas = daemons.replicas
             domains, free_memory = self._query_hypervisor()
             guests: dict[str, GuestReport] = {}
             wanted: dict[_DescriptionKey, DomainInfo] = {}
@@ -284,12 +286,7 @@ class LocalHost:
 
     def _description(self, domain: DomainInfo) -> DomainInfo:
         """Return the description of a domain for its spec. Raises HypervisorError."""
-        info = self.hypervisor.find(domid=domain.domid, uuid=domain.uuid)
-        if self.hypervisor.name != "xen":
-            return info
-        from checkpointd.cluster.local import compatibility  # only on a Xen host
-
-        return compatibility.with_requirements(info)
+        return self.hypervisor.with_requirements(self.hypervisor.find(domid=domain.domid, uuid=domain.uuid))
 
     # ------------------------------------------------------------ the secondary
 
@@ -549,20 +546,24 @@ class LocalHost:
         refusal, after which nothing has changed. `overwrite`: see volumes.provided().
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
+        from checkpointd.secondary.readiness import ReadinessCheck
 
         info = spec.info
+        if info.host.is_machine:  # the guest's last known domain may have been on this host
+            info = replace(info, host=HostIdentity("", 0, 0))
         try:
             if problem := self._check_vacant(info, owner):
                 return problem
-            secondary, record = self._secondary_configuration(), self.records.load(info.uuid)
-            has_replica = record.has_replica  # then the memory is in use already
-            if problem := None if has_replica else admission.check_memory(info, self.hypervisor, secondary):
+            readiness = ReadinessCheck(self._secondary_configuration(), self.hypervisor, self._replicas.values)
+            if problem := readiness.problem_without_blocking(info):
                 return problem
             with self._preparing:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
                 if (guest, volumes_then) != (info, self._volumes(info)) or self._now() - checked > CHECK_VALIDITY:
                     checked = self._now()
-                    if problem := admission.prepare(info, self.hypervisor, secondary, overwrite=overwrite):
+                    if problem := admission.prepare(
+                        info, self.hypervisor, self.records, readiness, overwrite=overwrite
+                    ):
                         return problem
                 self._prepared[info.uuid] = checked, info, self._volumes(info)
         except CheckpointdError as error:

@@ -17,6 +17,7 @@ from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import (
     PAGE_SIZE,
+    Capacity,
     DomainInfo,
     DomainState,
     EndReason,
@@ -119,22 +120,6 @@ class EmbeddedRestorer:
         raise NoCompleteCheckpointError(lost(left))
 
     def status(self) -> None:
-        return None
-
-    def check_can_restore(self, info: DomainInfo, in_memory: int) -> Problem | None:
-        """Check that a host process can start, and that there is enough memory for the replica's zero pages, which are
-        allocated when the guest writes to them.
-        """
-        if problem := self._hypervisor.check_can_restore(info.restore_config):
-            return problem
-        more, free = info.ram_pages * PAGE_SIZE - in_memory, available_memory()
-        if in_memory and more > free:
-            return Problem(
-                "insufficient-memory",
-                f"This host has {free >> 20} MiB of memory left, and the guest may need {more >> 20} MiB "
-                "more than its replica occupies.",
-                "Free memory on this host.",
-            )
         return None
 
     def unverified(self, info: DomainInfo) -> list[str]:
@@ -308,6 +293,16 @@ class EmbeddedHypervisor:
 
     def require_secondary_host(self) -> None:
         """Do nothing: any host can be the secondary for embedded guests."""
+
+    def with_requirements(self, info: DomainInfo) -> DomainInfo:
+        return info
+
+    def capacity(self) -> Capacity:
+        memory = available_memory()
+        return Capacity(memory, memory)
+
+    def emulator_version(self) -> str:
+        return ""
 
     def check_can_restore(self, config: str) -> Problem | None:
         """Bind the guest's address, and start a scratch guest. Callers that arrive during such a start share the next

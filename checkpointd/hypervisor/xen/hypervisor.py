@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import uuid as uuids
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing
 from dataclasses import replace
@@ -15,8 +16,16 @@ from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net.checks import check_host
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, DomainState, EndReason, LocalGuest, UnsafeOptions
-from checkpointd.hypervisor.capacity import available_memory
+from checkpointd.hypervisor.base import (
+    PAGE_SIZE,
+    Capacity,
+    DomainInfo,
+    DomainState,
+    EndReason,
+    LocalGuest,
+    UnsafeOptions,
+)
+from checkpointd.hypervisor.capacity import available_memory, mappable
 from checkpointd.hypervisor.xen import inspection, tested_releases
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.core import migration_detect, versions
@@ -246,6 +255,22 @@ class XenHypervisor:
         host = VmHost(self._xl_domains(), self._run_dir / "xen", failover_log)
         host.destroy_orphans({info.uuid for info in found if _is_secondary_vm(info)})
 
+    def with_requirements(self, info: DomainInfo) -> DomainInfo:
+        cpu = inspection.inspect_domain(info.domid, engine_attached=True).cpu  # the dirty log is not probed
+        is_hvm = xl.XlConfig.of(str(info.config["xl"])).kind == "hvm"
+        return info.requiring(cpu, self.emulator_version() if is_hvm else None)
+
+    def capacity(self) -> Capacity:
+        host = inspection.inspect_host()  # first, so that a domain that grows meanwhile is not counted twice
+        domains: Counter[str] = Counter()
+        for each in each_domain(self._libs):
+            domains[str(uuids.UUID(bytes=bytes(ffi.buffer(each.handle))))] += int(each.tot_pages) * PAGE_SIZE
+        memory = available_memory()
+        return Capacity(memory, host.guest_memory_free, host.xen, host.cpu, host.ballooned, mappable(), domains)
+
+    def emulator_version(self) -> str:
+        return requirements.device_model_version()
+
     def check_can_restore(self, config: str) -> Problem | None:
         return requirements.check_can_restore(config, self._allow.settings)
 
@@ -321,7 +346,7 @@ class XenHypervisor:
 
     @staticmethod
     def _with_config(info: DomainInfo, known: xl.XlConfig) -> DomainInfo:
-        config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages}
+        config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages, "vcpus": known.vcpus}
         volumes = disk_config.measure_all(info.uuid, known.text)
         if volumes:
             config[VOLUMES] = disk_config.render(volumes)

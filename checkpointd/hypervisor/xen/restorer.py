@@ -226,10 +226,6 @@ class XlRestorer:
             return WarmDomainStatus(alarm=self.alarm, problem=self.problem())
         return WarmDomainStatus(feed.epoch, feed.applied, feed.sent, self.alarm, self.problem())
 
-    def check_can_restore(self, info: DomainInfo, in_memory: int) -> Problem | None:
-        """See Restorer. `in_memory` is irrelevant, because the guest's memory comes from Xen and not from dom0."""
-        return requirements.check_can_restore(str(info.config["xl"]), self._allowed)
-
     def unverified(self, info: DomainInfo) -> list[str]:
         skipped = self._context_check is not None and self._context_check.unverified
         return requirements.unverified(str(info.config["xl"])) + [UNVERIFIED] * skipped

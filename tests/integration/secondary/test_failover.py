@@ -198,7 +198,7 @@ def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pyte
     assert "fence" not in lab.secondary.fence.calls
 
 
-@pytest.mark.parametrize(("hypervisor", "code"), [("fake", "returned"), ("xen", "hypervisor")])
+@pytest.mark.parametrize(("hypervisor", "code"), [("fake", "returned"), ("xen", "standby-is-owner")])
 def test_promoted_guest_hello_from_same_host_is_classified(lab: SecondaryLab, hypervisor: str, code: str) -> None:
     """A promoted guest is protected in a later term, but not by its own host (for an embedded guest, its process)."""
     engine = lab.engine().protect()

@@ -161,7 +161,8 @@ def test_kept_replica_counts_against_the_memory_of_the_host(guest: Guest) -> Non
     guest.plant("_fencer.probe")
     guest.engine.close()
     guest.secondary.expire(SecondaryState.QUARANTINED)
-    assert guest.service._other_replica_pages(None, OTHER) == GUEST.ram_pages + BYSTANDER.ram_pages
+    reserved = sum(each.reserved_bytes for each in guest.service.status().domains)
+    assert reserved == (GUEST.ram_pages + BYSTANDER.ram_pages) * 4096
 
 
 def test_error_with_hung_job_releases_primary_at_once(guest: Guest) -> None:

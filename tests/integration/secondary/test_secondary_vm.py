@@ -287,8 +287,8 @@ def test_exit_keeps_vm_that_has_acked_output_until_invalidation_or_promotion(pai
 
 @pytest.mark.parametrize("pair", [{"disk_journal": SIZE}], indirect=True)
 def test_vm_gives_its_memory_to_a_later_replica_at_the_next_checkpoint(pair: Pair) -> None:
-    admission = pair.secondary.service._admission
-    admission._memory = 2 * GUEST.ram_pages * PAGE_SIZE + SIZE + COMPARATOR_MEMORY  # the replica and its VM
+    readiness = pair.secondary.service._readiness
+    readiness._memory_total = 2 * GUEST.ram_pages * PAGE_SIZE + SIZE + COMPARATOR_MEMORY  # the replica and its VM
     pair.checkpoint()
     pair.wait_report(state=State.COMPARING, base=2)
     pair.ack_output()
@@ -301,7 +301,7 @@ def test_vm_gives_its_memory_to_a_later_replica_at_the_next_checkpoint(pair: Pai
     assert pair.engine.control.send(m.ColoRequest(2))
     pair.wait_report(attempt=2, state=State.FAILED)
     assert (len(pair.vms), pair.vm.calls) == (1, ["close"])
-    admission._memory += OTHER.ram_pages * PAGE_SIZE
+    readiness._memory_total += OTHER.ram_pages * PAGE_SIZE
     assert pair.engine.control.send(m.ColoRequest(3))
     pair.wait_report(attempt=3, state=State.COMPARING)
 
@@ -392,13 +392,13 @@ def test_quarantine_pauses_vm_that_has_acked_output(pair: Pair, monkeypatch: pyt
 
 @pytest.mark.parametrize("replaced", [False, True])
 def test_unwritable_journal_directory_is_reported_before_the_failover(pair: Pair, replaced: bool) -> None:
-    worker = pair.secondary.service._drivers[INFO.uuid].worker
+    readiness = pair.secondary.service._readiness
     directory = next(pair.lab.directory.rglob("*.journal")).parent
-    assert worker.check_can_restore(GUEST) is None
+    assert readiness.problem(GUEST) is None
     directory.rename(pair.lab.directory / "moved")
     if replaced:
         directory.touch(0o700)
-    assert str(directory) in str(worker.check_can_restore(GUEST))
+    assert str(directory) in str(readiness.problem(GUEST))
 
 
 def test_full_state_directory_ends_output_acks_and_keeps_copy_to_promote(

@@ -184,7 +184,7 @@ def test_hello_other_hypervisor_is_refused(lab: SecondaryLab) -> None:
     """Such a guest could be replicated here, and never started."""
     engine = lab.engine(info=replace(INFO, hypervisor="xen"))
     refused = engine.wait(m.Refused)
-    assert refused.code == "hypervisor"
+    assert refused.code == "hypervisor-mismatch"
     assert "The guest needs the hypervisor xen" in refused.text
     assert lab.secondary.service.status().domains == ()
 
@@ -361,14 +361,16 @@ def test_concurrent_syncs_share_receive_buffer_in_order(lab: SecondaryLab) -> No
 
 def test_replicas_exceeding_memory_are_refused_but_old_guest_by_term(lab: SecondaryLab) -> None:
     """The old primary of a promoted guest must be refused by its term, however little memory there is."""
-    lab.secondary.service._admission._memory = INFO.ram_pages * 4096 * 3 // 2
+    lab.secondary.hypervisor.memory_free = INFO.ram_pages * 4096 * 3 // 2
     first = lab.engine().protect()
+    lab.secondary.hypervisor.memory_free -= (taken := lab.secondary.domain()["replica_bytes"])
     refused = lab.engine(session=17, info=OTHER).wait(m.Refused)
-    assert refused.code == "memory"
-    assert f"replicas take {INFO.ram_pages} pages" in refused.text
+    assert refused.code == "insufficient-memory"
     first.close()
     lab.secondary.expire(SecondaryState.ACTIVE)
+    lab.secondary.hypervisor.memory_free += taken
     lab.engine(session=18, info=OTHER).protect()
+    lab.secondary.hypervisor.memory_free = 0
     assert lab.engine(session=8).wait(m.Refused).code == "term", "its own is over"
 
 

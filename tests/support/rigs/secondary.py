@@ -23,7 +23,7 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport, Rea
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
+from checkpointd.hypervisor.base import Capacity, DomainInfo, HostIdentity, Hypervisor
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor, EmbeddedRestorer
 from checkpointd.hypervisor.xen.core import migration_detect
@@ -98,6 +98,7 @@ class FakeHypervisor:
         self.failed = 0  # starts that raised it
         self.failing_listings = 0  # this many calls of domains() fail
         self.problem = ""  # the result of check_can_restore()
+        self.memory_free = 1 << 40  # bytes
         self.disks = disks  # the folder with the volumes
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
@@ -116,6 +117,9 @@ class FakeHypervisor:
             raise HypervisorError("no memory for a hypercall")
         # On a separate host, not the one from which they were replicated.
         return [replace(info, host=replace(info.host, pid=info.host.pid + 1)) for info, _, _ in self.started]
+
+    def capacity(self) -> Capacity:
+        return Capacity(self.memory_free, self.memory_free)
 
     def check_can_restore(self, config: str) -> Problem | None:
         return Problem("requirements-missing", self.problem) if self.problem else None

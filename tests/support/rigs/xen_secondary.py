@@ -17,15 +17,16 @@ from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity, Hypervisor
+from checkpointd.hypervisor.base import Capacity, DomainInfo, HostIdentity, Hypervisor
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
-from checkpointd.hypervisor.xen.toolstack import permissions
+from checkpointd.hypervisor.xen.toolstack import permissions, requirements
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util.clock import MONOTONIC, Clock
+from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
 from tests.support.clock import ON_REQUEST_NS, SkippingClock, long_timeouts
@@ -51,6 +52,12 @@ class FakeXen:
         notes = IncomingFiles(self._folder / "incoming")
         left = not promoted and notes.is_orphan(FakeDomains(self._folder), info)
         return migration_detect.is_guest(info.name, promoted=promoted) and not left
+
+    def capacity(self) -> Capacity:
+        return Capacity(1 << 40, 1 << 40)
+
+    def check_can_restore(self, config: str) -> Problem | None:
+        return requirements.check_can_restore(config)
 
     def require_allowed(self, info: DomainInfo) -> None:
         permissions.require_allowed(str(info.config["xl"]), (), info.disks)

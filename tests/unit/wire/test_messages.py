@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.check_result import ok, refused
 from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
@@ -82,19 +83,10 @@ HELLO_ACK = HelloAck(SESSION, TERM, 7, None, True, 1 << 30, HOST)
 
 CHECK_REPLY = CheckReply(
     "0.1.0",
-    "xen",
-    "4.17",
-    1 << 30,
-    1 << 34,
-    "disk",
-    1 << 40,
-    1 << 29,
-    "0183fbff:80202001",
-    "0000000d:00000002:80000021",
+    (refused("peer restore", "requirements-missing", "/srv/web.img is missing.", "Copy it."),),
     FenceStatus.READY,
     guest_here=False,
     starts_at_boot=True,
-    start_problem=Problem("file-missing", "/srv/web.img is missing.", "Copy it."),
     clock_ns=1_700_000_000_000_000_000,
 )
 
@@ -153,17 +145,7 @@ messages = st.one_of(
     st.builds(Invalidated, st.just(SESSION)),
     st.builds(EngineLost, st.uuids().map(str), st.sampled_from(GuestCondition), text),
     st.builds(EngineLostAck, st.just(SESSION)),
-    st.builds(
-        CheckRequest,
-        st.uuids().map(str),
-        text,
-        st.uuids().map(str),
-        text,
-        text,
-        text,
-        st.just({"xvda": 4096}),
-        generations,
-    ),
+    st.builds(CheckRequest, st.just(INFO), generations, st.booleans()),
     st.builds(StartRequest, st.uuids().map(str), generations, text, st.booleans()),
     st.builds(StartReply, problems),
     st.just(ContentRequest({"xvda": ((512, 512),)})),
@@ -181,19 +163,11 @@ messages = st.one_of(
     st.builds(
         CheckReply,
         text,
-        st.just("xen"),
-        text,
-        i63,
-        i63,
-        st.just("memory"),
-        i63,
-        i63,
-        text,
-        text,
+        st.tuples(st.builds(ok, st.just("peer CPU"), text)),
         st.sampled_from(FenceStatus),
         guest_here=st.booleans(),
         starts_at_boot=st.booleans(),
-        start_problem=problems,
+        announce_problem=problems,
         clock_ns=i63,
         split_brain=problems,
     ),
@@ -481,7 +455,7 @@ GOOD: dict[Kind, Message] = {
     Kind.HELLO_ACK: HELLO_ACK,
     Kind.REFUSED: Refused(SESSION, TERM, "busy", "text"),
     Kind.MISSING: Missing(0, 0, ((0, 3), (9, 9))),
-    Kind.CHECK_REQUEST: CheckRequest(INFO.uuid, INFO.name, INFO.host.boot_id),
+    Kind.CHECK_REQUEST: CheckRequest(INFO),
     Kind.CHECK_REPLY: CHECK_REPLY,
     Kind.CONTENT_REQUEST: ContentRequest({"xvda": ((512, 512),)}),
     Kind.CONTENT_REPLY: ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)}),

@@ -34,6 +34,7 @@ class XlConfig(BuildInfo):
 
     text: str = ""  # JSON
     max_pages: int = 0  # `maxmem`, in pages; 0: not given
+    vcpus: int = 1  # `maxvcpus`
 
     @classmethod
     def of(cls, text: str) -> XlConfig:
@@ -52,6 +53,7 @@ class XlConfig(BuildInfo):
             ungated=_bypasses_start_gate(config),
             text=text,
             max_pages=int(build.get("max_memkb", 0)) * 1024 // PAGE_SIZE,
+            vcpus=int(build.get("max_vcpus", 1)),
         )
 
     @classmethod

@@ -333,7 +333,7 @@ def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, mon
     for change, code in (
         (replace(info, ram_pages=1 << 34, nr_pfns=1 << 34), "insufficient-memory"),
         (replace(info, disks={"disk": 1 << 60}), "volume-error"),
-        (replace(info, hypervisor="xen"), "hypervisor-error"),
+        (replace(info, hypervisor="xen"), "hypervisor-mismatch"),
     ):
         problem = local.prepare_standby(GuestSpec(info=change), site.a.host)
         assert problem is not None

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.hypervisor.embedded import incoming
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
@@ -24,7 +23,7 @@ ELSEWHERE = HostIdentity("another boot", 1, 1)
 def check(directory: Path, address: str, host: HostIdentity = ELSEWHERE) -> Problem | None:
     hypervisor = EmbeddedHypervisor("secondary", directory)
     info = replace(INFO, hypervisor="embedded", host=host, config={"address": address})
-    return hypervisor.restorer(FailoverLog(hypervisor.records(directory))).check_can_restore(info, 0)
+    return hypervisor.check_can_restore(info.restore_config)
 
 
 @pytest.mark.parametrize("address", ["203.0.113.77:47004", "[2001:db8::1]:47004"])

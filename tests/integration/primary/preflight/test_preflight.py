@@ -26,9 +26,9 @@ from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.core import migration_detect
-from checkpointd.primary.preflight.gather import gather
+from checkpointd.primary.preflight.gather import gather, gather_for_standby
 from checkpointd.primary.preflight.local_checks import exit_code, run_checks
-from checkpointd.primary.preflight.result import CheckResult, Verdict
+from checkpointd.util.check_result import CheckResult, Verdict
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, WireError
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.keys import KeyStore
@@ -102,7 +102,7 @@ def test_check_in_cluster_queries_only_the_standby_and_needs_no_fence(
     options = PrimaryOptions(run_dir=pair.directory / "run", state_dir=state_dir, domid=4, hypervisor="embedded")
 
     def passed() -> set[str]:
-        results = run_checks(gather(options, in_cluster=True))
+        results = run_checks(gather_for_standby(options))
         assert [result for result in results if result.verdict is not Verdict.OK] == []
         return {result.name for result in results} & {"standby", "ports", "fence", "peer loss"}
 

@@ -140,8 +140,8 @@ def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path
         secondary.terminate()
         secondary.wait(LIMIT)
     assert (code, refused(items)) == (RefusedError.exit_code, {"peer guest"})
-    assert items["CPU"][0]["verdict"] == "ok", items["CPU"]
-    assert items["versions"][0]["verdict"] == items["peer memory"][0]["verdict"] == "ok"
+    assert items["peer CPU"][0]["verdict"] == "ok", items["peer CPU"]
+    assert items["peer Xen"][0]["verdict"] == items["peer memory"][0]["verdict"] == "ok"
     assert items["fence"][0]["verdict"] == "warning"
 
 

@@ -65,12 +65,12 @@ import os, sys
 from checkpointd.cli import main
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
-from checkpointd.secondary import admission
+from checkpointd.secondary import readiness
 from tests.system.xen.inside.test_scratch import with_longer_lapic
 finish = ContextCheck.finish
 ContextCheck.finish = lambda self, tail: finish(self, with_longer_lapic(tail) if os.path.exists(sys.argv[1]) else tail)
 XenHypervisor.domains = lambda self: []
-admission.is_this_boot = lambda boot: False
+readiness.is_this_boot = lambda boot: False
 sys.exit(main.main(sys.argv[2:]))
 """
 

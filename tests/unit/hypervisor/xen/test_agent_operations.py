@@ -365,6 +365,16 @@ def test_guest_cannot_make_its_hosts_report_invalid(
     assert described(local, info, monkeypatch).guests[UUID].info is None
 
 
+def test_capacity_has_the_memory_of_each_guests_domains(
+    hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy(), ballooned=False)
+    monkeypatch.setattr(inspection, "inspect_host", lambda: host)
+    (info,) = hypervisor.domains()
+    assert info.ram_pages
+    assert hypervisor.capacity().domains == {UUID: info.ram_pages * 4096}
+
+
 def test_prepare_standby_creates_volume_only_if_all_checks_pass(
     dom0: Dom0, local: LocalHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -384,13 +394,12 @@ def test_prepare_standby_creates_volume_only_if_all_checks_pass(
 
     assert refusal() == "guest-on-peer"
     dom0.guest.gone = True
-    assert refusal(xen="4.20") == "peer-xen-older"
     host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy((0b01,), (13, 0, 8)), ballooned=False)
     monkeypatch.setattr(inspection, "inspect_host", lambda: host)
     monkeypatch.setattr(requirements, "device_model_version", lambda: "7.2.22")
     config |= {"cpu_features": "00000001", "cpu_leaves": "0000000d:00000000:00000008", "emulator": "7.2.22"}
     assert refusal(cpu_features="00000003") == "cpu-features-missing"
-    assert refusal(emulator="10.0.2") == "peer-qemu-older"
+    assert refusal(emulator="10.0.2") == refusal(xen="4.20") == "peer-version-older"
     assert refusal(volumes='{"xvda":[4096,4096,""]}') == "disks-unusable"
     monkeypatch.setattr(requirements, "missing", lambda *_: ["the bridge xenbr0"])
     assert refusal() == "requirements-missing"

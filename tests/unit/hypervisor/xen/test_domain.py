@@ -15,6 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
@@ -26,7 +27,7 @@ from checkpointd.hypervisor.xen.recovery import cleanup, engine_state
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.toolstack import eligibility, xl
 from checkpointd.native import Mappings
-from checkpointd.secondary.admission import Admission
+from checkpointd.secondary.readiness import ReadinessCheck
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
@@ -620,12 +621,10 @@ def test_admission_privileged_setting_needs_the_secondary_option(
 ) -> None:
     config = {"xl": xl_config("pvh", {"nics/0/script": "/opt/vif"})}
     info = DomainInfo(UUID, 4, "db", 1, 1, "xen", HostIdentity("another boot", 0, 0), config, disks={"xvda": 1 << 20})
-    with pytest.raises(HypervisorError, match=r"restart it: script=/opt/vif$"):
-        Admission(hypervisor, in_memory=True).require(info, 0)
-    assert "script=/opt/vif" in str(hypervisor.check_can_restore(config["xl"])), "`check` reports it"
-    admission = Admission(
-        hypervisors.XenHypervisor(tmp_path, replace(NOTHING, settings=("script=/opt/*",))), in_memory=True
-    )
-    admission.require(info, 0)
-    with pytest.raises(HypervisorError, match=r"name=\.\./db"):
-        admission.require(replace(info, name="../db"), 0)
+    check = ReadinessCheck(SecondaryOptions(), hypervisor, list)
+    assert str(check.problem_without_blocking(info)).endswith("restart it: script=/opt/vif")
+    assert check.problem(info) == check.problem_without_blocking(info)
+    allowing = hypervisors.XenHypervisor(tmp_path, replace(NOTHING, settings=("script=/opt/*",)))
+    check = ReadinessCheck(SecondaryOptions(), allowing, list)
+    assert check.problem_without_blocking(info) is None
+    assert "name=../db" in str(check.problem_without_blocking(replace(info, name="../db")))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,20 +13,18 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.devices.block.capture.nbd_server import RING_BYTES
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.ownership import Lineage, VolumeContent, VolumeRecord
-from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, HostIdentity
-from checkpointd.hypervisor.capacity import Capacity, mapping_limit
+from checkpointd.hypervisor.base import Capacity, DomainInfo, HostIdentity
+from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.xen.devices.attached import Device
-from checkpointd.hypervisor.xen.restore import feed
 from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo
 from checkpointd.primary.preflight.client import clock_ahead
 from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
 from checkpointd.primary.preflight.local_checks import exit_code, run_checks
-from checkpointd.primary.preflight.peer_checks import XL_ROUNDS
-from checkpointd.primary.preflight.result import CheckResult, Verdict
 from checkpointd.secondary import preflight
 from checkpointd.secondary.guest.fencer import create_fence
+from checkpointd.util.check_result import CheckResult, Verdict, ok, refused
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -53,19 +52,11 @@ INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 1_044_480, 4
 BITMAPS = 2 * INFO.nr_pfns  # bytes
 DIGESTS = 16 * INFO.ram_pages
 CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
-GUEST = DomainFacts(INFO, BuildInfo("pvh"), "running", cpu=CPU)
+GUEST = DomainFacts(INFO, BuildInfo("pvh"), "running")
 CAPACITY = Capacity(800 * MIB, 900 * MIB, "4.17", CPU)
 CHECK_REPLY = CheckReply(
     "0.1.0",
-    "xen",
-    "4.17",
-    2 * GIB,
-    GIB,
-    "memory",
-    0,
-    256 * MIB,
-    "0183fbff:80202001",
-    "0000000d:00000002:80000021",
+    (ok("peer memory", "It fits."),),
     FenceStatus.READY,
     guest_here=False,
     starts_at_boot=False,
@@ -128,9 +119,8 @@ def test_good_guest_and_hosts_pass_every_check() -> None:
         "memory",
         "ports",
         "versions",
-        "peer memory",
-        "CPU",
         "peer guest",
+        "peer memory",
         "fence",
         "peer loss",
         "clock",
@@ -215,19 +205,15 @@ def test_autostart_on_either_host_is_a_warning() -> None:
     assert result_of(with_peer(starts_at_boot=True), "peer autostart").verdict is Verdict.WARNING
 
 
-@pytest.mark.parametrize(
-    ("there", "verdict"), [("7.2.9", "refused"), ("7.2.22", "ok"), ("10.0.8", "ok"), ("", "unknown")]
-)
-def test_peer_device_model_must_not_be_older(there: str, verdict: str) -> None:
-    capacity, hvm = replace(CAPACITY, emulator="7.2.22"), replace(GUEST, build=BuildInfo("hvm"))
-    facts = replace(with_peer(emulator=there), capacity=capacity, domain=hvm)
-    assert result_of(facts, "peer device model").verdict == verdict
-    assert "peer device model" not in {result.name for result in run_checks(GOOD)}
-
-
 def test_peer_that_cannot_start_the_guest_is_refused() -> None:
     result = is_refused(
-        with_peer(start_problem=Problem("missing", "/srv/web.img, bridge xenbr0")), "peer restore", RefusedError
+        with_peer(
+            readiness=(
+                refused("peer restore", "requirements-missing", "/srv/web.img, bridge xenbr0", "", RefusedError),
+            )
+        ),
+        "peer restore",
+        RefusedError,
     )
     assert "/srv/web.img, bridge xenbr0" in result.message
 
@@ -310,8 +296,6 @@ def test_hypervisor_line_distinguishes_lab_and_self_test() -> None:
     assert "4.17 was tested in the lab" in result_of(GOOD, "hypervisor").message
     found = result_of(replace(GOOD, capacity=replace(CAPACITY, xen="4.19"), peer=None), "hypervisor")
     assert (found.verdict, "self-tested on this host" in found.message) == (Verdict.OK, True)
-    peer = result_of(with_peer(xen="4.22"), "versions")
-    assert (peer.verdict, "not tested in the lab" in peer.message) == (Verdict.OK, True)
 
 
 def test_untested_xen_is_refused_unless_allowed() -> None:
@@ -329,16 +313,8 @@ def test_loaded_libraries_are_listed_with_the_xen_version() -> None:
     assert "libxenctrl" not in result_of(facts, "versions").message  # the other host's libraries are unknown
 
 
-def test_peer_xen_must_not_be_older() -> None:
-    assert exit_code(run_checks(with_peer(xen="4.20"))) == 0
-    older = replace(with_peer(xen="4.17"), capacity=replace(CAPACITY, xen="4.20"))
-    assert "older" in is_refused(older, "versions").message
-    assert "4.9" in is_refused(with_peer(xen="4.9"), "versions").message  # by numbers, not as text
-
-
-def test_other_release_is_accepted_and_other_hypervisor_is_refused() -> None:
+def test_other_release_is_accepted() -> None:
     assert all(result.verdict is not Verdict.REFUSED for result in run_checks(with_peer(release="0.2.0")))
-    is_refused(with_peer(hypervisor="embedded"), "versions")
 
 
 @pytest.mark.parametrize(
@@ -408,76 +384,6 @@ def test_memory_in_a_pv_dom0_counts_only_page_tables() -> None:
     need = 64 * MIB + 160 * MIB // 512 + 160 * MIB + DIGESTS + BITMAPS
     assert exit_code(run_checks(replace(GOOD, capacity=replace(CAPACITY, memory_free=need)))) == 0
     is_refused(replace(GOOD, capacity=replace(CAPACITY, memory_free=need - 1)), "memory")
-
-
-@pytest.mark.parametrize(
-    ("image", "need"),
-    [  # MiB in dom0: the secondary's epoch buffer and xl's, and with `memory` the replica
-        ("memory", 160 + 512),
-        ("disk", 512),
-    ],
-)
-def test_peer_memory_depends_on_the_replica_storage(image: str, need: int) -> None:
-    enough = need * MIB + BITMAPS
-    facts = with_peer(replica_storage=image, memory_free=enough, disk_free=INFO.nr_pfns * PAGE_SIZE)
-    assert exit_code(run_checks(facts)) == 0
-    short = with_peer(replica_storage=image, memory_free=enough - 1, disk_free=INFO.nr_pfns * PAGE_SIZE)
-    result = is_refused(short, "peer memory", RefusedError)
-    assert all(f"--replica-storage {choice}" in result.message for choice in ("memory", "disk"))
-    assert "--receive-buffer to 255 MiB" in result.hint  # of 256: one byte is missing
-
-
-def test_peer_memory_too_small_for_xl_buffers_is_a_warning() -> None:
-    # The replica, the receive buffer, and twice the guest's memory in xl.
-    most = (160 + 256 + 320) * MIB + BITMAPS
-    assert result_of(with_peer(memory_free=most), "peer memory").verdict is Verdict.OK
-    result = result_of(with_peer(memory_free=most - 1), "peer memory")
-    assert result.verdict is Verdict.WARNING
-    assert "320 MiB" in result.message
-    assert XL_ROUNDS == feed.MAX_EPOCH_GROWTH
-
-
-@pytest.mark.parametrize(("disks", "more"), [({}, 128), ({"xvda": 1 << 30}, 128 + 64)])
-def test_peer_memory_too_small_for_colo_is_a_warning(disks: dict[str, int], more: int) -> None:
-    def verdict(free: int, *, colo: bool) -> Verdict:
-        facts = with_peer(memory_free=free, disk_journal=64 * MIB)
-        guest = replace(GUEST, info=replace(INFO, disks=disks))
-        return result_of(replace(facts, domain=guest, config=replace(CONFIG, colo=colo)), "peer memory").verdict
-
-    enough = (160 + 2 * 256 + more) * MIB + BITMAPS
-    assert verdict(enough, colo=True) is verdict(enough - 1, colo=False) is Verdict.OK
-    assert verdict(enough - 1, colo=True) is Verdict.WARNING
-
-
-def test_peer_memory_includes_disk_space_and_xen_memory() -> None:
-    image = INFO.nr_pfns * PAGE_SIZE  # holes of the map included
-    assert exit_code(run_checks(with_peer(replica_storage="disk", disk_free=image))) == 0
-    is_refused(with_peer(replica_storage="disk", disk_free=image - 1), "peer memory", RefusedError)
-    # The guest, its page tables (1/128 and 1 MiB a vcpu) and 4 MiB.
-    guest = 160 * MIB + 160 * MIB // 128 + MIB + 4 * MIB
-    assert exit_code(run_checks(with_peer(guest_memory_free=guest))) == 0
-    is_refused(with_peer(guest_memory_free=guest - 1), "peer memory", RefusedError)
-
-
-def test_peer_cpu_with_missing_features_is_refused() -> None:
-    assert exit_code(run_checks(with_peer(cpu_features="ffffffff:ffffffff:1"))) == 0
-    result = is_refused(with_peer(cpu_features="0183fbfe:00202001"), "CPU")
-    assert "2 features" in result.message
-    assert "0.0, 1.31" in result.message
-    assert "1 features" in is_refused(with_peer(cpu_features="ffffffff:7fffffff"), "CPU").message
-    is_refused(with_peer(cpu_features="0183fbff"), "CPU")  # a word it does not have at all
-
-
-def test_peer_cpu_with_lower_leaves_is_refused() -> None:
-    assert exit_code(run_checks(with_peer(cpu_leaves="00000016:00000002:80000021"))) == 0
-    for older in ("0000000b:00000002:80000021", "0000000d:00000000:80000021", "0000000d:00000002:80000008"):
-        assert "higher CPUID leaves" in is_refused(with_peer(cpu_leaves=older), "CPU").message
-
-
-def test_unreported_cpu_is_unknown() -> None:
-    assert result_of(with_peer(cpu_features=""), "CPU").verdict is Verdict.UNKNOWN
-    assert result_of(with_peer(cpu_leaves=""), "CPU").verdict is Verdict.UNKNOWN
-    assert result_of(with_guest(cpu=CpuPolicy()), "CPU").verdict is Verdict.UNKNOWN
 
 
 def test_guest_that_exists_on_the_peer_is_refused() -> None:
@@ -568,52 +474,29 @@ def test_unspecified_secondary_is_unknown() -> None:
 
 def test_embedded_guest_skips_the_xen_checks() -> None:
     guest = replace(GUEST, build=None, info=replace(INFO, hypervisor="embedded"))
-    peer = replace(PEER, reply=replace(CHECK_REPLY, hypervisor="embedded", xen=""))
-    facts = replace(GOOD, hypervisor="embedded", domain=guest, peer=peer)
+    facts = replace(GOOD, hypervisor="embedded", domain=guest)
     names = {result.name for result in run_checks(facts)}
     assert exit_code(run_checks(facts)) == 0
-    assert not {"privilege", "passthrough", "vNUMA", "CPU"} & names
+    assert not {"privilege", "passthrough", "vNUMA"} & names
     assert "buffered" in result_of(facts, "output").message
 
 
 # -------------------------------------------------------------------- the secondary's reply
 
 
-def reply_of(
-    tmp_path: Path, *, asks: str = "", volumes: str = "", generations: tuple[str, ...] = (), **options: Any
-) -> CheckReply:
-    """`asks`: the boot ID of the requesting host; "": this machine. `volumes`: see CheckRequest."""
-    chosen = {"run_dir": tmp_path, "state_dir": tmp_path, **options}
+def reply_of(tmp_path: Path, *, asks: str = "", generations: tuple[str, ...] = (), **changes: Any) -> CheckReply:
+    """`asks`: the boot ID of the requesting host; "": this machine."""
+    options = SecondaryOptions(run_dir=tmp_path, state_dir=tmp_path, **changes)
+    hypervisor = EmbeddedHypervisor("secondary", tmp_path)
+    info = replace(INFO, hypervisor="embedded", host=HostIdentity(asks or boot_id(), 1, 1))
+    readiness = Mock(results=lambda *_, **__: [])
     return preflight.answer(
-        CheckRequest(INFO.uuid, "web", asks or boot_id(), volumes=volumes, generations=generations),
-        SecondaryOptions(**chosen),
-        EmbeddedHypervisor("secondary", tmp_path),
-        "192.0.2.7",
-        guest_here=False,
+        CheckRequest(info, generations), options, hypervisor, readiness, "192.0.2.7", guest_here=False
     )
 
 
-def test_reply_reports_memory_and_disk_space(tmp_path: Path) -> None:
-    reply = reply_of(tmp_path, receive_buffer=7 << 20)
-    assert (reply.replica_storage, reply.receive_buffer, reply.disk_free) == ("memory", 7 << 20, 0)
-    assert reply.memory_free == reply.guest_memory_free > 0
-    assert not reply.starts_at_boot  # /etc/xen does not apply to embedded guests
-    disk = reply_of(tmp_path, replica_dir=tmp_path)
-    assert disk.disk_free > 0
-    assert reply_of(tmp_path, replica_dir=tmp_path / "missing").disk_free == 0
-
-
-def test_reply_reports_unusable_volumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def volumes(self: object, info: DomainInfo) -> dict[str, Path]:
-        assert info.config["volumes"] == "its disks"
-        raise HypervisorError("there is no /dev/vg/web")
-
-    monkeypatch.setattr(EmbeddedHypervisor, "volumes", volumes)
-    assert reply_of(tmp_path).start_problem is None
-    assert str(reply_of(tmp_path, volumes="its disks").start_problem) == "there is no /dev/vg/web"
-    monkeypatch.setattr(EmbeddedHypervisor, "volumes", lambda *_: {})
-    assert reply_of(tmp_path, volumes="its disks", disk_journal=MIB).start_problem is None
-    assert "reduce --disk-journal" in str(reply_of(tmp_path, volumes="its disks", disk_journal=1 << 60).start_problem)
+def test_reply_for_embedded_guest_reports_no_autostart(tmp_path: Path) -> None:
+    assert not reply_of(tmp_path).starts_at_boot
 
 
 def test_reply_reports_split_brain_after_a_failover(tmp_path: Path) -> None:
@@ -673,10 +556,8 @@ def test_embedded_guest_on_another_machine_needs_a_fence_command(tmp_path: Path)
 
 def test_protected_guest_passes_although_its_memory_is_taken() -> None:
     engine = EngineFacts(4711, alive=True, secondary=CONFIG.secondary)
-    full = replace(with_peer(memory_free=MIB, guest_memory_free=MIB), capacity=replace(CAPACITY, memory_free=MIB))
+    full = replace(GOOD, capacity=replace(CAPACITY, memory_free=MIB))
     assert exit_code(run_checks(replace(full, domain=replace(GUEST, engine=engine)))) == 0
-    elsewhere = replace(GUEST, engine=replace(engine, secondary="other:10946:10947"))
-    is_refused(replace(full, domain=elsewhere), "peer memory", RefusedError)
 
 
 def test_engine_without_protection_is_refused_with_its_reason() -> None:

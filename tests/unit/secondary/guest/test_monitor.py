@@ -73,8 +73,10 @@ def test_check_exception_becomes_a_problem(host: Host, monkeypatch: pytest.Monke
 
 def test_monitor_result_changes_only_together_with_its_report() -> None:
     fencer, post, report = Mock(test_fence=lambda: None), Mock(), Mock()
-    worker = Mock(check_can_restore=lambda _: MISSING)
-    monitor = FailoverMonitor("monitor", fencer, worker, fencer_jobs=Mock(), post=post, clock=lambda: 0, report=report)
+    readiness = Mock(problem=lambda _: MISSING)
+    monitor = FailoverMonitor(
+        "monitor", fencer, Mock(), readiness, fencer_jobs=Mock(), post=post, clock=lambda: 0, report=report
+    )
     monitor.start_session(Mock(), "192.0.2.1")
     monitor._background._run()
     assert monitor.problem() == CHECK_PENDING

@@ -6,7 +6,6 @@ import random
 import struct
 from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -15,7 +14,6 @@ import pytest
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.receive.budget import Budget, Reservation
@@ -195,31 +193,3 @@ def test_prefetch_error_is_raised_by_admit(bench: Bench) -> None:
     assert bad.record is None
     with pytest.raises(DeltaBaseError, match="bytes, and the limit is 8"):
         bench.worker.admit(part)
-
-
-def test_check_can_restore_reports_full_replica_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    nothing: Any = None
-    restorer: Any = SimpleNamespace(check_can_restore=lambda *_: None)
-    disk = ReplicaWorker(
-        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=tmp_path / "images", exporter=None
-    )
-    assert "Cannot access the replica directory" in str(disk.check_can_restore(INFO))
-    (tmp_path / "images").mkdir()
-    assert disk.check_can_restore(INFO) is None
-    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=MIB))
-    assert "is full" in str(disk.check_can_restore(INFO))
-
-
-def test_check_can_restore_reports_missing_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An embedded guest runs in its replica's memory, in which zero pages are not allocated."""
-    able: Any = SimpleNamespace(check_can_restore=lambda _: None)
-    nothing: Any = None
-    restorer = EmbeddedRestorer(able, nothing)
-    memory = ReplicaWorker(
-        Budget(MIB), restorer, nothing, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
-    )
-    memory.nbytes = 3 * MIB  # of the guest's 8
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 5 * MIB)
-    assert memory.check_can_restore(INFO) is None
-    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.available_memory", lambda: 4 * MIB)
-    assert "4 MiB of memory left, and the guest may need 5 MiB more" in str(memory.check_can_restore(INFO))

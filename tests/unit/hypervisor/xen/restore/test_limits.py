@@ -202,16 +202,6 @@ def test_new_guest_description_clears_problem(xen: FakeDomains, guest: Guest, ma
     assert restorer.problem() is None
 
 
-def test_check_can_restore_names_missing_disk(make: Callable[..., XlRestorer], tmp_path: Path) -> None:
-    disk = tmp_path / "web.img"
-    config = f'{{"c_info":{{"type":"pvh"}},"disks":[{{"pdev_path":"{disk}"}}]}}'
-    info = replace(INFO, config={"xl": config})
-    restorer = make()
-    assert f"requires what this host does not have: {disk}" in str(restorer.check_can_restore(info, 0))
-    disk.touch()
-    assert str(disk) not in str(restorer.check_can_restore(info, 0))
-
-
 def test_restorer_setting_not_allowed_never_reaches_xl(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
 ) -> None:

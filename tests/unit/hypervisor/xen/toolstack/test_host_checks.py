@@ -104,3 +104,11 @@ def test_check_can_restore_reports_broken_toolstack(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("config", "has"), [('{"nics": [{"devid": 0}]}', True), ('{"nics": []}', False), ("{", False)])
 def test_has_network_needs_a_nic(config: str, *, has: bool) -> None:
     assert requirements.has_network(config) == has
+
+
+def test_check_can_restore_names_missing_disk(tmp_path: Path) -> None:
+    disk = tmp_path / "web.img"
+    config = json.dumps({"c_info": {"type": "pvh"}, "disks": [{"pdev_path": str(disk)}]})
+    assert f"requires what this host does not have: {disk}" in str(requirements.check_can_restore(config))
+    disk.touch()
+    assert str(disk) not in str(requirements.check_can_restore(config))

@@ -1,16 +1,16 @@
-"""The result of one preflight check, and helpers that the local checks and the peer checks share."""
+"""The result of one rule of `checkpointd check`, or of the secondary's readiness check."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
 from checkpointd.util.errors import CheckpointdError, HypervisorError, problem_of
+from checkpointd.util.problem import Problem
 
 MIB: Final = 1 << 20
-# Bytes of metadata for each pfn of the p2m, holes included: up to twelve bitmaps, and the table of mapped extents.
-PER_PFN: Final = 2
 
 
 class Verdict(StrEnum):
@@ -54,6 +54,11 @@ def refused(
 def failed(name: str, error: CheckpointdError) -> CheckResult:
     """Return the refusal for a fact that could not be gathered."""
     return refused(name, problem_of(error).code, str(error), "", type(error))
+
+
+def first_refusal(results: Iterable[CheckResult]) -> Problem | None:
+    refusals = (each for each in results if each.verdict is Verdict.REFUSED)
+    return next((Problem(each.code, each.message, each.hint) for each in refusals), None)
 
 
 def mib(nbytes: int) -> str:

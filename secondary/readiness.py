@@ -1,0 +1,324 @@
+"""The readiness check: could this host keep a guest's replica, and start the guest from it?
+
+assess() has the rules, and is pure. The guest's needs are its DomainInfo, and ReadinessCheck gathers the host's facts.
+They serve `checkpointd check`, the handshake, the cluster's choice of a standby, and `status`. A result may be read on
+any host, so its text refers to "the secondary".
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Final
+
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.status import ReplicaStatus
+from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.hypervisor.base import PAGE_SIZE, Capacity, Hypervisor
+from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY, PER_PFN, total_memory
+from checkpointd.secondary.replica.image import DISK_RESERVE, ImageFiles
+from checkpointd.secondary.replica.manifest import ImageManifest
+from checkpointd.util.check_result import MIB, CheckResult, first_refusal, mib, ok, refused, unknown, warning
+from checkpointd.util.domain_info import CpuPolicy, DomainInfo
+from checkpointd.util.errors import HypervisorError, RefusedError, problem_of
+from checkpointd.util.problem import Problem
+from checkpointd.util.proc import is_this_boot
+
+# Xen's overhead for a domain: HAP page tables as libxl sizes them, 1 MiB per vCPU and 8 KiB per MiB (libs/light: paging
+# memory), and a rounded-up allowance for the domain itself.
+PER_VCPU: Final = MIB
+PAGING_SHARE: Final = 128
+PER_DOMAIN: Final = 4 * MIB
+# The multiple of the guest's memory that xl may buffer: MAX_EPOCH_GROWTH of hypervisor/xen/restore/feed.py.
+XL_ROUNDS: Final = 2
+# Bytes of host memory per pfn of the largest p2m. Six bitmaps then take at most a sixteenth of the memory.
+MEMORY_PER_PFN: Final = 12
+
+
+@dataclass(frozen=True, slots=True)
+class HostFacts:
+    """The secondary's host, with respect to one guest. Sizes are in bytes. A rule is skipped if its fact is None."""
+
+    options: SecondaryOptions
+    hypervisor: str
+    memory_total: int
+    is_guests_host: bool = False
+    obstacle: Problem | None = None  # a setting that is denied, or a file, device or program that is unusable
+    capacity: Capacity | None = None
+    replicas: Mapping[str, ReplicaStatus] = field(default_factory=dict)  # of the admitted guests, by UUID
+    # Gathering the following may block.
+    emulator: str | None = None  # the version of QEMU; "": unknown
+    replica_dir_free: int | None = None
+    image_size: int = 0  # what the guest's image occupies there
+    journal_dir_free: int | None = None  # None also if no journal has to be created
+
+
+# -------------------------------------------------------------------- the rules
+
+
+def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterator[CheckResult]:
+    """Yield the result of each rule that applies. `colo` can add a warning, but never a refusal."""
+    if guest.hypervisor != host.hypervisor:
+        message = f"The guest needs the hypervisor {guest.hypervisor}, but the secondary uses {host.hypervisor}."
+        yield _refused("hypervisor", Problem("hypervisor-mismatch", message, "Use one --hypervisor on both hosts."))
+        return
+    if host.is_guests_host:
+        message = f"{guest.name} runs on the secondary's own host."
+        yield _refused("guest", Problem("standby-is-owner", message, "Set --secondary to another host."))
+    if too_large := guest.p2m_problem:
+        yield _refused("address space", replace(too_large, hint="Restart the guest."))
+    elif guest.nr_pfns * MEMORY_PER_PFN > host.memory_total:
+        message = f"The guest's address space ({guest.nr_pfns} pfns) is too large for the secondary's host."
+        yield _refused("memory", Problem("insufficient-memory", message, "Add memory to that host."))
+    elif host.capacity:
+        yield _memory(guest, host, host.capacity, colo=colo)
+    if host.capacity and host.capacity.xen:
+        yield _version("Xen", guest.xen_version, host.capacity.xen)
+        yield _cpu(guest.cpu, host.capacity.cpu)
+    if guest.emulator is not None and host.emulator is not None:
+        yield _version("QEMU", guest.emulator, host.emulator)
+    if host.obstacle:
+        yield _refused("restore", host.obstacle)
+    yield from (_refused("disk space", problem) for problem in _disk_shortages(guest, host))
+
+
+def _refused(name: str, problem: Problem) -> CheckResult:
+    return refused(f"peer {name}", problem.code, problem.message, problem.hint, RefusedError)
+
+
+def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: bool) -> CheckResult:
+    """What the guest has yet to allocate must fit into the free memory, less what the other guests have yet to
+    allocate. Buffers and a secondary VM only cause a warning: they are allocated on demand, and rarely in full.
+    """
+    options, ram, own = host.options, guest.ram_pages * PAGE_SIZE, host.replicas.get(guest.uuid)
+    others = [each for uuid, each in host.replicas.items() if uuid != guest.uuid]
+    needed, reserved = 0 if own else PER_PFN * guest.nr_pfns, 0
+    if options.replica_dir is None:  # the kernel can evict the pages of a file
+        needed += max(0, ram - (own.replica_bytes if own else 0))
+        reserved = sum(max(0, each.reserved_bytes - each.replica_bytes) for each in others)
+    free = max(0, capacity.memory_free - reserved)
+    message = f"The replica needs another {mib(needed)} on the secondary, where {mib(free)} are available."
+    if reserved:
+        message += f" Other replicas have reserved {mib(reserved)}."
+    # A Xen guest is started from a complete replica as it is. An embedded guest runs in it, and makes it grow.
+    is_startable = capacity.xen and own and own.committed_epoch is not None
+    if needed > free and not is_startable:
+        hint = "Add memory to that host (with Xen, to dom0), or set its --replica-dir."
+        return _refused("memory", Problem("insufficient-memory", message, hint))
+
+    buffers = options.receive_buffer
+    if capacity.xen:
+        domain = _domain_growth(ram, guest.vcpus, capacity.domains.get(guest.uuid))
+        promised = sum(_domain_growth(each.reserved_bytes, 1, capacity.domains.get(each.uuid)) for each in others)
+        unassigned = max(0, capacity.guest_memory_free - promised)
+        message += f" The domain needs another {mib(domain)} from Xen, which has {mib(unassigned)} available."
+        if domain > unassigned:
+            return _refused("memory", Problem("insufficient-memory", message, "Add memory there, or stop a guest."))
+        buffers += max(options.receive_buffer, XL_ROUNDS * ram)  # xl buffers each epoch too, and more while it lags
+
+    vm = _secondary_vm_memory(guest, options) if colo else 0
+    if needed + buffers + vm <= free:
+        return ok("peer memory", message)
+    return warning(
+        "peer memory",
+        "peer-memory-tight",
+        f"{message} The secondary may run out of memory under load: its buffers can take {mib(buffers)}"
+        + (f", and COLO mode {mib(vm)}." if colo else "."),
+        f"Add {mib(needed + buffers + vm - free)} to that host (with Xen, to dom0), or reduce its --receive-buffer"
+        + (" or --disk-journal." if colo else "."),
+    )
+
+
+def _domain_growth(ram: int, vcpus: int, allocated: int | None) -> int:
+    """Return the bytes that Xen has yet to assign to a domain. `allocated`: None if the domain does not exist."""
+    if allocated is None:
+        return ram + ram // PAGING_SHARE + PER_VCPU * vcpus + PER_DOMAIN
+    return max(0, ram - allocated)
+
+
+def _secondary_vm_memory(guest: DomainInfo, options: SecondaryOptions) -> int:
+    """Return the most bytes that COLO adds: the comparator, the disk overlay, and the RAM of a VM that is a process."""
+    ram = 0 if guest.host.is_machine else guest.ram_pages * PAGE_SIZE
+    return COMPARATOR_MEMORY + (options.disk_journal if guest.disks else 0) + ram
+
+
+def _version(program: str, guests: str, hosts: str) -> CheckResult:
+    """Xen and QEMU load only the state that the same or an earlier version has saved."""
+
+    def numbers(version: str) -> list[int]:
+        return [int(part[:9]) for part in version.split(".") if part.isdecimal()]
+
+    if not guests or not hosts:
+        message = f"One of the hosts does not report its version of {program}."
+        return unknown(f"peer {program}", "version-unknown", message, "The secondary needs the same or a later one.")
+    if numbers(hosts) < numbers(guests):
+        message = f"{program} {hosts} on the secondary is older than the guest's {guests}, and cannot restore it."
+        return _refused(program, Problem("peer-version-older", message, f"Upgrade {program} on that host."))
+    return ok(f"peer {program}", f"{program} {hosts} on the secondary can restore a guest of {program} {guests}.")
+
+
+def _cpu(guest: CpuPolicy, host: CpuPolicy) -> CheckResult:
+    """Compare the CPU policies as Xen does on restore (xen/lib/x86/policy.c)."""
+    features, leaves = host.features, host.leaves
+    if not guest.features or not features or len(leaves) != len(guest.leaves):
+        return unknown(
+            "peer CPU",
+            "cpu-unknown",
+            "One of the hosts does not report its CPU features.",
+            "Compare `xl info hw_caps` on both hosts. The secondary needs every feature that the guest uses.",
+        )
+    missing = [
+        f"{number}.{bit}"
+        for number, word in enumerate(guest.features)
+        for bit in range(32)
+        if word >> bit & 1 and not (features[number] if number < len(features) else 0) >> bit & 1
+    ]
+    higher = [f"{used:#x} > {limit:#x}" for used, limit in zip(guest.leaves, leaves, strict=True) if used > limit]
+    if missing:
+        message = (
+            f"The secondary does not support {len(missing)} features of the guest's CPU (word.bit in Xen's feature "
+            f"set: {', '.join(missing[:8])}{', ...' if len(missing) > 8 else ''})."
+        )
+        hint = "Mask them in the guest's configuration (cpuid=) and restart it, or use a host with a matching CPU."
+    elif higher:
+        message = f"The guest has higher CPUID leaves than the secondary supports: {', '.join(higher)}."
+        hint = "Start the guest on the host with the older CPU, and protect it from there."
+    else:
+        return ok("peer CPU", "The secondary supports all of the guest's CPU features.")
+    return _refused("CPU", Problem("cpu-features-missing", message, hint))
+
+
+def _disk_shortages(guest: DomainInfo, host: HostFacts) -> Iterator[Problem]:
+    options = host.options
+    if (free := host.replica_dir_free) is not None:
+        image = guest.nr_pfns * PAGE_SIZE - host.image_size  # the entire p2m, holes included
+        # Without space for the manifest, a crash of the secondary during a failover would lose the replica.
+        needed = image + DISK_RESERVE if image > 0 else ImageManifest.max_bytes(guest.nr_pfns)
+        if needed > free:
+            message = f"{options.replica_dir} is full. The replica needs {mib(needed)}, and {free >> 20} MiB are free."
+            yield Problem("replica-dir-full", message, "Free some space there.")
+    if (free := host.journal_dir_free) is not None and (needed := 2 * options.disk_journal) > free:
+        message = f"The guest's disk journal needs {mib(needed)} in {options.state_dir}, and {free >> 20} MiB are free."
+        yield Problem("no-journal-space", message, "Free some space there, or reduce --disk-journal.")
+
+
+# -------------------------------------------------------------------- the facts
+
+
+class ReadinessCheck:
+    """Gathers the facts of this host, and applies assess(). Thread-safe."""
+
+    def __init__(
+        self, options: SecondaryOptions, hypervisor: Hypervisor, replicas: Callable[[], Iterable[ReplicaStatus]]
+    ) -> None:
+        """`replicas` returns the status of each guest of this host's secondary, in any thread."""
+        self._options = options
+        self._hypervisor = hypervisor
+        self._replicas = replicas
+        self._memory_total = total_memory()
+
+    def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
+        """Apply all rules. Takes about a second, and blocks while a file system does."""
+        facts = self._configured(guest)
+        if first_refusal(assess(guest, replace(facts, is_guests_host=False))) is None:  # a probe runs guest settings
+            try:
+                facts = self._measured(self._probed(guest, facts))
+            except HypervisorError as error:
+                facts = replace(facts, obstacle=problem_of(error))
+        return list(assess(guest, facts, colo=colo))
+
+    def problem(self, guest: DomainInfo) -> Problem | None:
+        """Return the first refusal among the results()."""
+        return first_refusal(self.results(guest))
+
+    def problem_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Problem | None:
+        """Like problem(), but skip the rules that need a file system or another process.
+
+        `admitted`: the guest has a replica here or has failed over, so also skip those on the host's capacity. Its
+        primary must be able to reconnect, or be refused for its term, however little memory is left.
+        """
+        facts = self._configured(guest)
+        if not admitted:
+            with suppress(HypervisorError):  # a refusal ends the primary, and problem() reports an error that lasts
+                facts = self._measured(facts)
+        return first_refusal(assess(guest, facts))
+
+    def secondary_vm_shortage(self, guests: Iterable[DomainInfo], replica_bytes: int) -> str | None:
+        """Return why the secondary VMs of `guests` do not fit beside replicas of `replica_bytes`; None: they do.
+
+        Free memory is no measure for running VMs, whose use varies between two rollbacks. So this compares their
+        maximum with the host's total.
+        """
+        needed = sum(_secondary_vm_memory(guest, self._options) for guest in guests)
+        left = self._memory_total - (0 if self._options.replica_dir else replica_bytes)
+        if needed <= left:
+            return None
+        return (
+            f"The secondary's host has {max(left, 0) >> 20} MiB of memory beside its replicas, and its guests in COLO "
+            f"mode need {needed >> 20} MiB. Add memory to that host, or reduce its --disk-journal."
+        )
+
+    def _configured(self, guest: DomainInfo) -> HostFacts:
+        """Return the facts that do not change while this process runs."""
+        is_guests_host = guest.host.is_machine and is_this_boot(guest.host.boot_id)
+        facts = HostFacts(self._options, self._hypervisor.name, self._memory_total, is_guests_host)
+        try:
+            self._hypervisor.require_allowed(guest)
+        except HypervisorError as error:
+            return replace(facts, obstacle=Problem("guest-settings-denied", str(error)))
+        return facts
+
+    def _measured(self, facts: HostFacts) -> HostFacts:
+        """Add what the kernel and the hypervisor report without blocking. Raises HypervisorError."""
+        capacity = self._hypervisor.capacity()  # first, so that a replica that grows meanwhile is not counted twice
+        return replace(facts, capacity=capacity, replicas=self._admitted())
+
+    def _admitted(self) -> dict[str, ReplicaStatus]:
+        return {each.uuid: each for each in self._replicas() if each.reserved_bytes}
+
+    def _probed(self, guest: DomainInfo, facts: HostFacts) -> HostFacts:
+        """Add the facts that need a file system or another process."""
+        hypervisor, options, own = self._hypervisor, self._options, self._admitted().get(guest.uuid)
+        obstacle = hypervisor.check_can_restore(guest.restore_config)
+        if guest.emulator is not None:
+            facts = replace(facts, emulator=hypervisor.emulator_version())
+        if guest.disks:
+            journal = journal_of(hypervisor.records(options.state_dir).host_dir, guest.uuid)
+            if own is None:  # a session opens the volumes and the journal itself, and monitors them
+                obstacle = self._check_volumes(guest) or obstacle
+                facts = replace(facts, journal_dir_free=None if journal.exists() else _free_space(journal))
+            elif own.committed_epoch is not None and not os.access(f"{journal.parent}/", os.W_OK):
+                message = f"{journal.parent} is not a writable directory, so a failover could not record its progress."
+                obstacle = obstacle or Problem("record-unwritable", message, "Check its file system.")
+        if directory := options.replica_dir:
+            try:
+                facts = replace(facts, replica_dir_free=shutil.disk_usage(directory).free)
+                with suppress(FileNotFoundError):
+                    facts = replace(facts, image_size=ImageFiles(directory, guest.uuid).image.stat().st_blocks * 512)
+            except OSError as error:
+                obstacle = obstacle or Problem(
+                    "replica-dir-unusable",
+                    f"Cannot access the replica directory {directory}: {error.strerror}.",
+                    "Check that it exists, is mounted, and is accessible to the secondary.",
+                )
+        return replace(facts, obstacle=obstacle)
+
+    def _check_volumes(self, guest: DomainInfo) -> Problem | None:
+        try:
+            if not self._hypervisor.creates_volumes:
+                self._hypervisor.volumes(guest)
+        except HypervisorError as error:
+            return Problem("disks-unusable", str(error))
+        return None
+
+
+def _free_space(path: Path) -> int:
+    """Return the bytes that are available for a new file, whose directories need not exist yet."""
+    for directory in path.parents:
+        with suppress(OSError):
+            return shutil.disk_usage(directory).free
+    return 0

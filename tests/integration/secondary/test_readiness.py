@@ -1,0 +1,72 @@
+"""`check`, the handshake, the choice of a standby and `status` agree on the same facts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.cluster.local import resource_manager
+from checkpointd.cluster.schema import GuestSpec, Host
+from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
+from checkpointd.secondary.guest import monitor
+from checkpointd.util.check_result import first_refusal
+from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.wire import messages as m
+from checkpointd.wire.one_shot_client import connect
+from checkpointd.wire.sockets import Endpoint
+from tests.support.processes import until
+from tests.support.rigs.secondary import INFO, SecondaryLab
+from tests.support.timeouts import LONG
+
+CPU = CpuPolicy((0b11,), (13,))
+GUEST = replace(INFO, nr_pfns=4096, ram_pages=4096, config={"xen": "4.17", "vcpus": 64}).requiring(CPU, None)
+ENOUGH = Capacity(1 << 40, 1 << 40, "4.17", CPU)
+STANDBY = Host(name="beta", key="b", address="192.0.2.1", agent_port=1, control_port=2, bulk_port=3)
+OWNER = replace(STANDBY, name="alpha", key="a")
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        pytest.param({"memory_free": 2 * GUEST.ram_pages * PAGE_SIZE}, None, id="no memory for buffers"),
+        pytest.param({"xen": "", "memory_free": 1 << 20}, "insufficient-memory", id="no memory for the replica"),
+        pytest.param({"guest_memory_free": 64 << 20}, "insufficient-memory", id="no memory for 64 vCPUs"),
+        pytest.param({"guest_memory_free": 0, "domains": {GUEST.uuid: 1 << 30}}, None, id="warm domain"),
+        pytest.param({"xen": "4.16"}, "peer-version-older", id="older Xen"),
+        pytest.param({"cpu": replace(CPU, features=(0b01,))}, "cpu-features-missing", id="older CPU"),
+    ],
+)
+def test_all_callers_give_the_same_verdict(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any], code: str | None
+) -> None:
+    hypervisor, capacity = lab.secondary.hypervisor, Mock(return_value=replace(ENOUGH, **changes))
+    monkeypatch.setattr(hypervisor, "capacity", capacity)
+    constants: dict[str, Any] = {"guests": {}, "unverified": [], "starts_at_boot": False, "check_can_announce": None}
+    for method, result in constants.items():
+        monkeypatch.setattr(hypervisor, method, Mock(return_value=result), raising=False)
+    monkeypatch.setattr(resource_manager, "choose_hypervisor", lambda *_: hypervisor)
+    monkeypatch.setattr(monitor, "CHECK_INTERVAL_NS", 0)
+
+    agent = resource_manager.LocalHost(run_dir=lab.directory / "run", state_dir=lab.directory / "agent", host=STANDBY)
+    placement = agent.prepare_standby(GuestSpec(info=GUEST), OWNER)
+    assert (placement.code if placement else None) == code
+
+    endpoint = Endpoint("127.0.0.1", lab.secondary_keys.own().public, *lab.secondary.ports)
+    with connect(lab.context, endpoint, lab.primary_keys.own(), LONG) as connection:
+        assert first_refusal(connection.request(m.CheckRequest(GUEST), m.CheckReply, LONG).readiness) == placement
+
+    if placement:
+        rejected = lab.engine(session=6, info=GUEST)
+        refused = rejected.wait(m.Refused)
+        assert (refused.code, refused.text) == (code, str(placement))
+        rejected.close()
+        capacity.return_value = ENOUGH
+    lab.engine(info=GUEST).protect()
+    until(lambda: lab.secondary.domain()["not_ready"] is None, "the first periodic check")
+    if placement:
+        capacity.return_value = replace(ENOUGH, **changes)
+        until(lambda: lab.secondary.domain()["not_ready"], "the next periodic check")
+        assert lab.secondary.domain()["not_ready"]["code"] == code

@@ -1,0 +1,176 @@
+"""The rules of the readiness check, and the facts that it gathers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.status import ReplicaStatus
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
+from checkpointd.hypervisor.xen.restore import feed
+from checkpointd.secondary.readiness import XL_ROUNDS, HostFacts, ReadinessCheck, assess
+from checkpointd.secondary.replica.image import DISK_RESERVE
+from checkpointd.secondary.replica.manifest import ImageManifest
+from checkpointd.util.check_result import MIB, Verdict, first_refusal
+from checkpointd.util.domain_info import CpuPolicy, DomainInfo, HostIdentity
+from checkpointd.util.errors import HypervisorError
+
+GIB, RAM = 1024 * MIB, 160 * MIB
+UUID = "12345678-1234-4234-8234-123456789abc"
+CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
+# A PVH guest, whose p2m has the hole below 4 GiB.
+GUEST = DomainInfo(UUID, 4, "web", 1_044_480, RAM // PAGE_SIZE, "xen", HostIdentity("b", 0, 0), {"xen": "4.17"})
+GUEST = GUEST.requiring(CPU, None)
+BITMAPS = 2 * GUEST.nr_pfns
+DOMAIN = RAM + RAM // 128 + MIB + 4 * MIB
+CAPACITY = Capacity(2 * GIB, GIB, "4.17", CPU)
+HOST = HostFacts(SecondaryOptions(receive_buffer=256 * MIB, disk_journal=64 * MIB), "xen", 4 * GIB, capacity=CAPACITY)
+ON_DISK = replace(HOST, options=replace(HOST.options, replica_dir=Path("/images")))
+
+
+def codes(guest: DomainInfo = GUEST, host: HostFacts = HOST, *, colo: bool = False, **capacity: Any) -> list[str]:
+    results = assess(guest, replace(host, capacity=replace(CAPACITY, **capacity)), colo=colo)
+    return [each.code for each in results if each.verdict is not Verdict.OK]
+
+
+def with_replica(uuid: str, size: int, epoch: int | None = None, host: HostFacts = HOST) -> HostFacts:
+    status = Mock(ReplicaStatus, uuid=uuid, reserved_bytes=RAM, replica_bytes=size, committed_epoch=epoch)
+    return replace(host, replicas={uuid: status})
+
+
+@pytest.mark.parametrize(
+    ("host", "needed"),
+    [
+        pytest.param(HOST, RAM + BITMAPS, id="new"),
+        pytest.param(ON_DISK, BITMAPS, id="file"),
+        pytest.param(with_replica(UUID, 60 * MIB), 100 * MIB, id="own sync"),
+        pytest.param(with_replica("other", 60 * MIB), RAM + BITMAPS + 100 * MIB, id="other sync"),
+        pytest.param(with_replica("other", RAM), RAM + BITMAPS, id="other complete"),
+        pytest.param(with_replica("other", 0, host=ON_DISK), BITMAPS, id="other file"),
+    ],
+)
+def test_replica_needs_what_is_yet_to_be_allocated(host: HostFacts, needed: int) -> None:
+    assert codes(host=host, memory_free=needed) == ["peer-memory-tight"]
+    assert codes(host=host, memory_free=needed - 1) == ["insufficient-memory"]
+
+
+@pytest.mark.parametrize(
+    ("vcpus", "host", "domains", "needed"),
+    [
+        (1, HOST, {}, DOMAIN),
+        (8, ON_DISK, {}, DOMAIN + 7 * MIB),
+        (1, HOST, {UUID: 60 * MIB}, 100 * MIB),
+        (1, with_replica("other", RAM), {}, 2 * DOMAIN),
+        (1, with_replica("other", RAM), {"other": RAM}, DOMAIN),
+    ],
+)
+def test_domain_needs_what_xen_has_yet_to_assign(
+    vcpus: int, host: HostFacts, domains: dict[str, int], needed: int
+) -> None:
+    guest = replace(GUEST, config={**GUEST.config, "vcpus": vcpus})
+    assert codes(guest, host, domains=domains, guest_memory_free=needed) == []
+    assert codes(guest, host, domains=domains, guest_memory_free=needed - 1) == ["insufficient-memory"]
+
+
+def test_complete_replica_needs_more_memory_only_if_the_guest_runs_in_it() -> None:
+    host = with_replica(UUID, 60 * MIB, epoch=1)
+    assert codes(host=host, memory_free=0, guest_memory_free=0, domains={UUID: RAM}) == ["peer-memory-tight"]
+    assert codes(host=host, xen="", memory_free=100 * MIB) == ["peer-memory-tight"]
+    assert codes(host=host, xen="", memory_free=100 * MIB - 1) == ["insufficient-memory"]
+
+
+@pytest.mark.parametrize(
+    ("buffer", "colo", "disks", "more"),
+    [
+        (256, False, {}, 256 + 320),
+        (512, False, {}, 512 + 512),
+        (256, True, {}, 256 + 320 + 128),
+        (256, True, {"xvda": GIB}, 256 + 320 + 128 + 64),
+    ],
+)
+def test_buffers_and_colo_only_cause_a_warning(buffer: int, colo: bool, disks: dict[str, int], more: int) -> None:
+    guest, enough = replace(GUEST, disks=disks), RAM + BITMAPS + more * MIB
+    host = replace(HOST, options=replace(HOST.options, receive_buffer=buffer * MIB))
+    assert codes(guest, host, colo=colo, memory_free=enough) == []
+    assert codes(guest, host, colo=colo, memory_free=enough - 1) == ["peer-memory-tight"]
+    assert XL_ROUNDS == feed.MAX_EPOCH_GROWTH
+
+
+def test_address_space_is_bounded_by_the_guest_and_by_the_host() -> None:
+    assert codes(replace(GUEST, nr_pfns=1 << 24)) == ["address-space-too-large"]
+    assert codes(host=replace(ON_DISK, memory_total=12 * GUEST.nr_pfns - 1)) == ["insufficient-memory"]
+
+
+def test_replica_dir_needs_space_for_the_image_and_then_for_its_manifest() -> None:
+    image = GUEST.nr_pfns * PAGE_SIZE
+    for size, needed in ((0, image + DISK_RESERVE), (image, ImageManifest.max_bytes(GUEST.nr_pfns))):
+        assert codes(host=replace(ON_DISK, image_size=size, replica_dir_free=needed)) == []
+        assert codes(host=replace(ON_DISK, image_size=size, replica_dir_free=needed - 1)) == ["replica-dir-full"]
+
+
+def test_xen_and_qemu_must_not_be_older() -> None:
+    assert (codes(xen="4.20"), codes(xen="4.9")) == ([], ["peer-version-older"])
+    hvm = GUEST.requiring(CPU, "7.2.22")
+    found = [codes(hvm, replace(HOST, emulator=version)) for version in ("7.2.9", "7.2.22", "10.0.8", "")]
+    assert found == [["peer-version-older"], [], [], ["version-unknown"]]
+    assert codes(host=replace(HOST, emulator="")) == []
+
+
+@pytest.mark.parametrize(
+    ("cpu", "text"),
+    [
+        (replace(CPU, features=(0x0183FBFE, 0x00202001)), "set: 0.0, 1.31)"),
+        (replace(CPU, features=(0xFFFFFFFF, 0x7FFFFFFF)), " 1 features"),
+        (replace(CPU, features=CPU.features[:1]), " 4 features"),
+        (replace(CPU, leaves=(0xB, 2, 0x80000021)), "0xd > 0xb"),
+        (replace(CPU, leaves=(0xD, 0, 0x80000021)), "0x2 > 0x0"),
+        (replace(CPU, leaves=(0xD, 2, 0x80000008)), "0x80000021 > 0x80000008"),
+    ],
+)
+def test_older_cpu_is_refused(cpu: CpuPolicy, text: str) -> None:
+    assert text in str(first_refusal(assess(GUEST, replace(HOST, capacity=replace(CAPACITY, cpu=cpu)))))
+
+
+def test_newer_cpu_passes_and_unreported_cpu_is_unknown() -> None:
+    assert codes(cpu=CpuPolicy((0xFFFFFFFF, 0xFFFFFFFF, 1), (0x16, 2, 0x80000021))) == []
+    assert codes(cpu=replace(CPU, features=())) == codes(cpu=replace(CPU, leaves=())) == ["cpu-unknown"]
+    assert codes(GUEST.requiring(CpuPolicy(), None)) == ["cpu-unknown"]
+
+
+@pytest.fixture
+def xen() -> Mock:
+    hypervisor = Mock(creates_volumes=False, records=OwnershipStore)
+    hypervisor.name = "xen"
+    hypervisor.capacity.return_value, hypervisor.check_can_restore.return_value = CAPACITY, None
+    return hypervisor
+
+
+def test_check_probes_volumes_and_directories(xen: Mock, tmp_path: Path) -> None:
+    def code(**changes: Any) -> str | None:
+        options = replace(SecondaryOptions(state_dir=tmp_path / "state", disk_journal=MIB), **changes)
+        problem = ReadinessCheck(options, xen, list).problem(replace(GUEST, nr_pfns=16, disks={"xvda": GIB}))
+        return problem.code if problem else None
+
+    assert code(replica_dir=tmp_path) is None
+    assert code(replica_dir=tmp_path / "missing") == "replica-dir-unusable"
+    assert code(disk_journal=1 << 60) == "no-journal-space"
+    xen.volumes.side_effect = HypervisorError("There is no /dev/vg/web.")
+    assert code() == "disks-unusable"
+
+
+def test_check_without_blocking_runs_no_probe(xen: Mock, tmp_path: Path) -> None:
+    check = ReadinessCheck(SecondaryOptions(replica_dir=tmp_path / "missing"), xen, list)
+    assert check.problem_without_blocking(replace(GUEST.requiring(CPU, "7.2"), disks={"xvda": GIB})) is None
+    assert {call[0] for call in xen.mock_calls} == {"require_allowed", "capacity"}
+
+
+def test_failed_measurement_is_not_ready_but_refuses_no_session(xen: Mock) -> None:
+    xen.capacity.side_effect = HypervisorError("No memory for a hypercall.")
+    check = ReadinessCheck(HOST.options, xen, list)
+    assert (str(check.problem(GUEST)), check.problem_without_blocking(GUEST)) == ("No memory for a hypercall.", None)
