@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 import checkpointd
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.devices.net import shared_link
 from checkpointd.ha import containment, start_rules
@@ -13,58 +12,17 @@ from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.base import Hypervisor
-from checkpointd.secondary.guest.context import ReplicaFacts, ServerLink
 from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
+from checkpointd.secondary.guest.host import ReplicaFacts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.readiness import ReadinessCheck
 from checkpointd.util.check_result import first_refusal, refused
 from checkpointd.util.domain_info import DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, RefusedError, SplitBrainError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.frames import Header
 from checkpointd.wire.messages import CheckReply, CheckRequest, FenceStatus
-from checkpointd.wire.server import Peer
 
 NO_REPLICA = ReplicaFacts()
-
-
-class PreflightResponder:
-    """Answers one request at a time on a separate thread, so that a hung file system does not stall replication.
-    Concurrent requests are dropped.
-    """
-
-    def __init__(
-        self, options: SecondaryOptions, hypervisor: Hypervisor, readiness: ReadinessCheck, link: ServerLink
-    ) -> None:
-        self._options = options
-        self._hypervisor = hypervisor
-        self._readiness = readiness
-        self._link = link
-        self._call = BackgroundCall("preflight")
-
-    def respond(
-        self, peer: Peer, header: Header, check: CheckRequest, *, guest_here: bool, facts: ReplicaFacts
-    ) -> None:
-        if self._call.running:
-            return
-
-        def run() -> None:
-            reply = answer(
-                check,
-                self._options,
-                self._hypervisor,
-                self._readiness,
-                peer.address,
-                guest_here=guest_here,
-                facts=facts,
-            )
-            self._link.post(lambda: send(reply))
-
-        def send(reply: CheckReply) -> None:
-            self._call.wait()  # the thread is about to exit, and the next request may follow the reply immediately
-            self._link.send(peer, reply, session=header.session, term=header.term)
-
-        self._call.start(run)
 
 
 def answer(

@@ -1,59 +1,66 @@
-"""A worker thread that runs jobs in order and passes each result to the server thread."""
+"""Runs blocking work for an event loop. A job returns the event that reports its result."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from functools import partial
+from typing import Generic, ParamSpec, Protocol, TypeVar
 
-Result = TypeVar("Result")
+Event_contra = TypeVar("Event_contra", contravariant=True)
+Arguments = ParamSpec("Arguments")
 
 
-class JobThread:
-    """Runs blocking work, because the server thread serves all primaries and must not wait.
+class EventSink(Protocol[Event_contra]):
+    """The queue of an event loop."""
 
-    An exception in a job is re-raised on the server thread, and quarantines the guest. Later jobs are skipped,
-    because they may depend on the failed one: a commit would complete a torn image.
+    def put(self, event: Event_contra | Exception, /) -> None:
+        """Queue an event, or an exception for the loop to raise. Thread-safe."""
+
+
+def job_thread(name: str) -> ThreadPoolExecutor:
+    """Return a thread that runs calls in order. It starts with the first one."""
+    return ThreadPoolExecutor(1, name)
+
+
+class JobQueue(Generic[Event_contra]):
+    """Runs jobs in order on a job_thread(), and queues the events that they return.
+
+    An exception takes the place of its job's event. Later jobs are then skipped, because they may depend on the failed
+    one: a commit would complete a torn image.
     """
 
-    def __init__(self, name: str, post: Callable[[Callable[[], None]], None]) -> None:
-        """`post` schedules a call on the server thread."""
-        self._post = post
-        self._thread = ThreadPoolExecutor(1, name)
-        self._closed = False
+    def __init__(self, thread: ThreadPoolExecutor, events: EventSink[Event_contra]) -> None:
+        self._thread = thread
+        self._events = events
         self._failed = False
 
-    def submit(self, work: Callable[[], Result], then: Callable[[Result], None]) -> None:
-        """Run `work` after all earlier jobs, then call `then` with its result on the server thread."""
+    def submit(
+        self, job: Callable[Arguments, Event_contra | None], /, *args: Arguments.args, **kwargs: Arguments.kwargs
+    ) -> None:
+        """Run `job` after all earlier ones. It returns None if it has nothing to report."""
+        self._thread.submit(self._run, partial(job, *args, **kwargs))
 
-        def run() -> None:
-            if self._failed:
-                return
-            try:
-                result = work()
-            except Exception as error:  # noqa: BLE001 - re-raised on the server thread
-                self._fail(error)
-            else:
-                self._post(lambda: None if self._closed else then(result))
+    def put_when_done(self, event: Event_contra) -> None:
+        """Queue `event` behind the events of all earlier jobs."""
+        self.submit(lambda: event)
 
-        self._thread.submit(run)
+    def wait(self) -> None:
+        """Block until all jobs are done."""
+        self._thread.submit(lambda: None).result()
 
     def close(self, last: Callable[[], None] | None = None) -> None:
-        """Wait for all jobs, run `last`, and end the thread. Results are dropped. Raises what `last` raises."""
-        self._closed = True
+        """Wait for all jobs, run `last`, and end the thread. Raises what `last` raises."""
         try:
             if last is not None:
                 self._thread.submit(last).result()
         finally:
             self._thread.shutdown(wait=True)
 
-    def _fail(self, error: Exception) -> None:
-        def fail() -> None:
-            raise error
-
-        self._failed = True
-        self._post(fail)
-
-
-def ignore_result(_: object) -> None:
-    """The `then` of a job without a result."""
+    def _run(self, job: Callable[[], Event_contra | None]) -> None:
+        try:
+            if not self._failed and (event := job()) is not None:
+                self._events.put(event)
+        except Exception as error:  # noqa: BLE001 - raised by the event loop
+            self._failed = True
+            self._events.put(error)

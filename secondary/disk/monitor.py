@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.util.jobs import JobThread, ignore_result
+from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 
 INTERVAL_NS: Final = 2_000_000_000  # between two checks, each of which reads up to 18 sectors of a disk
@@ -15,16 +15,21 @@ INTERVAL_NS: Final = 2_000_000_000  # between two checks, each of which reads up
 FENCE_TIMEOUT: Final = 5.0
 
 
+@dataclass(frozen=True, slots=True)
+class VolumesVerified:
+    """The result of a periodic check."""
+
+    started_ns: int
+    problem: Problem | None
+
+
 class VolumeMonitor:
     """Runs GuestDisks.verify() on the disks thread: periodically, and before the old host is fenced."""
 
-    def __init__(self, disks: GuestDisks, jobs: JobThread, changed: Callable[[Problem], None]) -> None:
-        """`jobs`: the disks thread. `changed` is called on the server thread with the result of each periodic check
-        that fails.
-        """
+    def __init__(self, disks: GuestDisks, jobs: JobQueue[VolumesVerified]) -> None:
+        """`jobs`: of the disks thread."""
         self._disks = disks
         self._jobs = jobs
-        self._changed = changed
         self._due_ns: int | None = 0  # None: a periodic check is pending
         self._fence_check = threading.Event()  # set unless a check before a fence is pending
         self._fence_check.set()
@@ -35,13 +40,11 @@ class VolumeMonitor:
         if not self._disks.are_open or self._due_ns is None or now_ns < self._due_ns:
             return
         self._due_ns = None
+        self._jobs.submit(lambda: VolumesVerified(now_ns, self._disks.verify()))
 
-        def done(problem: Problem | None) -> None:
-            self._due_ns = now_ns + INTERVAL_NS
-            if problem:
-                self._changed(problem)
-
-        self._jobs.submit(self._disks.verify, done)
+    def on_verified(self, event: VolumesVerified) -> None:
+        """Schedule the next periodic check."""
+        self._due_ns = event.started_ns + INTERVAL_NS
 
     def before_fence(self) -> Problem | None:
         """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT. Call on the
@@ -53,7 +56,7 @@ class VolumeMonitor:
             return Problem("storage-stalled", str(stall))
         if self._fence_check.is_set():
             self._fence_check.clear()
-            self._jobs.submit(self._verify_for_fence, ignore_result)
+            self._jobs.submit(self._verify_for_fence)
         if not self._fence_check.wait(FENCE_TIMEOUT):
             return Problem(
                 "volume-check-timeout",

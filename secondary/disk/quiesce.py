@@ -6,15 +6,14 @@ a failover, does so without waiting. unquiesce() then reports that the snapshot 
 
 from __future__ import annotations
 
-import queue
-import secrets
-from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final
 
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import StateError, UsageError
-from checkpointd.util.jobs import JobThread
+from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 
 MAX_TIMEOUT_NS: Final = 300_000_000_000  # snapshots take seconds, and the volumes fall behind the guest meanwhile
@@ -31,18 +30,33 @@ class _Quiesce:
     ended: str = ""  # why it no longer postpones the sync
 
 
-class VolumeQuiescer:
-    """The quiesce of one guest's volumes. The thread that serves the control socket calls all methods except
-    holds().
-    """
+@dataclass(frozen=True, slots=True)
+class Quiesced:
+    """The result of the sync that VolumeQuiescer.quiesce() has started."""
 
-    def __init__(
-        self, disks: GuestDisks, jobs: JobThread, post: Callable[[Callable[[], None]], None], clock: Callable[[], int]
-    ) -> None:
-        """`jobs`: the disks thread. `post` calls a function on the server thread. `clock` returns ns."""
+    token: str
+    reply: Future[dict[str, Any]]
+    result: dict[str, Any] | Problem
+
+
+def not_quiesced(problem: Problem) -> StateError:
+    """Return the error for the client."""
+    return StateError(f"The volumes cannot be quiesced. {problem} See `checkpointd status`, and retry.")
+
+
+def timed_out() -> StateError:
+    """Return the error for a client that has waited for START_TIMEOUT."""
+    text = f"The current batch was not written within {START_TIMEOUT:g} s."
+    return not_quiesced(Problem("quiesce-timeout", text, "Check the load on this host's storage."))
+
+
+class VolumeQuiescer:
+    """Quiesces one guest's volumes. Runs on the server thread."""
+
+    def __init__(self, disks: GuestDisks, jobs: JobQueue[Quiesced], clock: Clock) -> None:
+        """`jobs`: of the disks thread."""
         self._disks = disks
         self._jobs = jobs
-        self._post = post
         self._clock = clock
         self._quiesce: _Quiesce | None = None
 
@@ -61,34 +75,29 @@ class VolumeQuiescer:
             quiesce.ended = "the client did not renew the quiesce"
         return not quiesce.ended
 
-    def quiesce(self, timeout_ns: int) -> dict[str, Any]:
+    def quiesce(self, token: str, timeout_ns: int, reply: Future[dict[str, Any]]) -> None:
         """Write all committed epochs to the volumes, and postpone further ones for `timeout_ns` at most.
 
-        Returns `token` for renew() and unquiesce(), and the `epoch` and `time` (s since 1970) of the data. Raises
-        StateError if the volumes are not consistent, are already quiesced, or are too slow; UsageError.
+        `reply` gets `token` for renew() and unquiesce(), and the `epoch` and `time` (s since 1970) of the data; or
+        StateError if the volumes are not consistent. Raises StateError if they are already quiesced, and UsageError.
         """
         if not 0 < timeout_ns <= MAX_TIMEOUT_NS:
             raise UsageError(f"--timeout must be between 0 and {MAX_TIMEOUT_NS // 10**9} s.")
         if self.holds(journal_full=False):
             raise StateError("The volumes are already quiesced by another command. Retry when it has finished.")
         now = self._clock()
-        quiesce = self._quiesce = _Quiesce(secrets.token_hex(8), now + timeout_ns, now + LEASE_NS)
-        results: queue.SimpleQueue[dict[str, Any] | Problem] = queue.SimpleQueue()
-        # Through the server thread, which may be about to queue one more sync.
-        self._post(lambda: self._jobs.submit(lambda: self._start(quiesce), results.put))
-        try:
-            result = results.get(timeout=START_TIMEOUT)
-        except queue.Empty:
-            result = Problem(
-                "quiesce-timeout",
-                f"The current batch was not written within {START_TIMEOUT:g} s.",
-                "Check the load on this host's storage.",
-            )
-        if isinstance(result, Problem):
+        quiesce = self._quiesce = _Quiesce(token, now + timeout_ns, now + LEASE_NS)
+        self._jobs.submit(lambda: Quiesced(token, reply, self._start(quiesce)))
+
+    def on_quiesced(self, event: Quiesced) -> None:
+        """Reply to the client."""
+        if not isinstance(event.result, Problem):
+            self.renew(event.token)
+            event.reply.set_result(event.result)
+            return
+        if self._quiesce is not None and self._quiesce.token == event.token:
             self._quiesce = None
-            raise StateError(f"The volumes cannot be quiesced. {result} See `checkpointd status`, and retry.")
-        self.renew(quiesce.token)
-        return result
+        event.reply.set_exception(not_quiesced(event.result))
 
     def _start(self, quiesce: _Quiesce) -> dict[str, Any] | Problem:
         """Sync the volumes, and return the reply to quiesce(), or the problem that prevents it."""

@@ -1,17 +1,17 @@
 """Executes the instructions of one guest's state machine, and reports their results to it as events.
 
-The driver runs on the server thread. Blocking work runs on per-guest threads, so that heartbeats are always answered:
-the *replica* thread (admit, commit, digests, export, start), the *fencer* thread (probe, fence, terms) and the *disks*
-thread (sync). secondary/guest/colo_driver.py runs the guest's secondary VM, if it has one.
+The driver runs on the server thread, one event at a time. Blocking work is a job on one of the guest's threads, so that
+heartbeats are always answered: *replica* (admit, commit, digests, start), *disks* (sync), *fencer* (probe, fence) and
+*record* (each write of the ownership record). A job returns an event, which reaches _dispatch() through the queue.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, assert_never
 
@@ -19,21 +19,38 @@ from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import aged
+from checkpointd.devices.block.tracking.write_evidence import ContentReport
+from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult, NoFence
 from checkpointd.ha.ownership import Copy, FailoverRecord, Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.native import DigestKey
-from checkpointd.secondary.disk.flusher import DiskFlusher
-from checkpointd.secondary.disk.monitor import VolumeMonitor
-from checkpointd.secondary.disk.quiesce import VolumeQuiescer
-from checkpointd.secondary.guest import claims
-from checkpointd.secondary.guest.colo_driver import GuestAccess, SecondaryVmDriver
-from checkpointd.secondary.guest.context import DriverContext, GuardedLink, ReplicaFacts
+from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
+from checkpointd.secondary.disk.monitor import VolumeMonitor, VolumesVerified
+from checkpointd.secondary.disk.quiesce import Quiesced, VolumeQuiescer
+from checkpointd.secondary.guest import event_queue as commands
+from checkpointd.secondary.guest.colo_driver import ColoEvent, SecondaryVmDriver, VmCreated, VmReadable
 from checkpointd.secondary.guest.engine_connections import Connections
-from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.guest.event_queue import EventQueue
+from checkpointd.secondary.guest.fencer import Fencer, store_claim, store_override
+from checkpointd.secondary.guest.host import Guests, Host, ReplicaFacts
 from checkpointd.secondary.guest.liveness import PeerLiveness
-from checkpointd.secondary.guest.monitor import FailoverMonitor
-from checkpointd.secondary.guest.receiver import EpochReceiver
+from checkpointd.secondary.guest.monitor import (
+    FailoverMonitor,
+    FenceChecked,
+    HostChecked,
+    MonitorEvent,
+    SwitchoverChecked,
+)
+from checkpointd.secondary.guest.receiver import (
+    AdmissionDone,
+    EpochReceiver,
+    FramePrefetched,
+    PartCommitted,
+    PartRejected,
+    ReceiverEvent,
+)
+from checkpointd.secondary.guest.record_writer import store_conflict
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.guest.switchover import SwitchoverResponder
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -50,11 +67,11 @@ from checkpointd.secondary.machine.cluster import CLAIMS
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
-from checkpointd.secondary.replica.digests import DigestSender
+from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
 from checkpointd.util.errors import FenceError, OwnershipError, StateError, VolumeError
-from checkpointd.util.jobs import JobThread, ignore_result
+from checkpointd.util.jobs import JobQueue, job_thread
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header, Kind
@@ -74,14 +91,69 @@ EVENTS_LOGGED = 20  # with an alarm that indicates a bug
 READY_STATES = (SecondaryState.WAITING, SecondaryState.STANDBY, *PROMOTED, SecondaryState.INVALIDATED)
 
 
+@dataclass(frozen=True, slots=True)
+class ReplyReady:
+    """A job has computed a message for the primary of `session`."""
+
+    session: int
+    message: messages.ContentRequest | messages.RegionsReply
+
+
+@dataclass(frozen=True, slots=True)
+class DisksReady:
+    """The volumes have the state of the copy to promote, unless there is a `problem`."""
+
+    step: ev.StoreTerm | ev.StoreClaim
+    problem: Problem | ev.SecondaryVmEnded | None
+    verified: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ConflictStored:
+    """A split brain is in the record, so `status` shows it once the refused engine has exited."""
+
+    refusal: ev.SendRefused
+
+
+@dataclass(frozen=True, slots=True)
+class PollDone:
+    running: bool | None  # see LocalDomains.runs_promoted()
+
+
+@dataclass(frozen=True, slots=True)
+class JobsDone:
+    """`command` has waited for the jobs of all threads but the `remaining` ones."""
+
+    command: commands.Command
+    remaining: Sequence[JobQueue[JobsDone]]
+
+
+GuestEvent = (
+    ev.SecondaryEvent
+    | ev.Alarm
+    | ReceiverEvent
+    | ColoEvent
+    | MonitorEvent
+    | DisksSynced
+    | VolumesVerified
+    | Quiesced
+    | DigestsComputed
+    | ReplyReady
+    | DisksReady
+    | ConflictStored
+    | PollDone
+    | JobsDone
+)
+
+
 class GuestDriver:
     """Connects one guest's state machine to the network, the replica, the fence and the metrics."""
 
     def __init__(
         self,
         record: Ownership,
-        context: DriverContext,
-        link: GuardedLink,
+        host: Host,
+        guests: Guests,
         worker: ReplicaWorker,
         metrics: ReplicaMetrics,
         unfinished: FailoverRecord | None = None,
@@ -89,57 +161,38 @@ class GuestDriver:
         name: str = "",
     ) -> None:
         """`unfinished` and `last`: the interrupted failover and the last state change of an earlier process."""
-        timeouts, clock = context.timeouts, context.clock
+        timeouts, clock = host.timeouts, host.clock
         self.uuid = uuid = record.uuid
         self.managed = managed = (
             record.arbiter is ArbiterKind.CLUSTER
         )  # a guest that joins or leaves a cluster gets a new driver
-        policy = FailoverPolicy(context.engine_restart_ns, min(timeouts.fence_ns, LATE_FENCE_NS))
+        policy = FailoverPolicy(host.options.engine_restart_timeout, min(timeouts.fence_ns, LATE_FENCE_NS))
         self.machine = ClusterMachine(policy, record) if managed else SecondaryMachine(policy, record, unfinished)
         self.trace = EventTrace()
         self._reporter = GuestReporter(uuid, self.machine, name, unfinished, last, clock)
-        self._liveness = PeerLiveness(self.machine, timeouts, clock, partial(context.neighbours, uuid))
-        self._connections = Connections(self.machine, link)
-        self._context = context
+        self._liveness = PeerLiveness(self.machine, timeouts, clock, partial(guests.neighbours, uuid))
+        self._connections = Connections(self.machine, host.server)
+        self._host = host
+        self._guests = guests
         self._clock = clock
-        self._link = link
         self._worker = worker
         self._metrics = metrics
-        self._replica_jobs = JobThread(f"replica-{uuid[:8]}", link.post)
-        self._fencer_jobs = JobThread(f"fencer-{uuid[:8]}", link.post)
-        self._disk_jobs = JobThread(f"disks-{uuid[:8]}", link.post)
-        make_fence = (lambda *_: NoFence()) if managed else context.make_fence
-        self._fencer = Fencer(uuid, context.failover_log, make_fence, timeouts.fence_ns / 1e9, clock)
-        self._monitor = FailoverMonitor(
-            f"monitor-{uuid[:8]}",
-            self._fencer,
-            worker,
-            context.readiness,
-            fencer_jobs=self._fencer_jobs,
-            post=link.post,
-            clock=clock,
-            report=self._on_readiness,
+        self._events = events = EventQueue[GuestEvent](host.server, self._on_queued)
+        self._replica_jobs = JobQueue(job_thread(f"replica-{uuid[:8]}"), events)
+        self._disk_jobs = JobQueue(job_thread(f"disks-{uuid[:8]}"), events)
+        self._fencer_jobs = JobQueue(job_thread(f"fencer-{uuid[:8]}"), events)
+        self._record_jobs = JobQueue(host.records.thread(uuid), events)
+        make_fence = (lambda *_: NoFence()) if managed else host.make_fence
+        self._fencer = Fencer(uuid, FailoverLog(host.records), make_fence, timeouts.fence_ns / 1e9, clock)
+        self._monitor = FailoverMonitor(uuid, host, self._fencer, worker, self._fencer_jobs, events)
+        self._receiver = EpochReceiver(self.machine, worker, self._replica_jobs, self._connections, metrics)
+        self._flusher = DiskFlusher(worker.disks, self._disk_jobs)
+        self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs)
+        self._quiescer = VolumeQuiescer(worker.disks, self._disk_jobs, clock)
+        self._switchover = SwitchoverResponder(self.machine, host.server)
+        self._colo = SecondaryVmDriver(
+            uuid, host, guests, self.machine, worker, self._replica_jobs, events, self._connections, metrics
         )
-        self._receiver = EpochReceiver(
-            self.machine,
-            worker,
-            self._replica_jobs,
-            worker.budget,
-            metrics,
-            handle=self.handle,
-            send=self._send,
-            alarm=self._raise_new_alarm,
-        )
-        self._flusher = DiskFlusher(
-            worker.disks, self._disk_jobs, synced=self._receiver.on_disks_synced, alarm=self._raise_alarm
-        )
-        self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs, self._on_volume_changed)
-        self.quiescer = VolumeQuiescer(worker.disks, self._disk_jobs, link.post, clock)
-        self._switchover = SwitchoverResponder(f"switchover-{uuid[:8]}", self.machine, link)
-        access = GuestAccess(
-            self.machine, self.handle, self._send, worker, self._replica_jobs, metrics, self._publishing
-        )
-        self._colo = SecondaryVmDriver(uuid, access, link, clock, context.check_vm_memory)
         self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall: Problem | None = None  # of the storage, at the last tick
         self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
@@ -149,6 +202,7 @@ class GuestDriver:
         self._defect_since_ns = 0  # an operator's earlier override does not cover the replica's latest defect
         self.peer_connected = False  # at the last punctual tick
         self._in_event = False  # see _publishing()
+        self._status_changed = False  # possibly, since the last publication; most frames and job results leave it
         self._changes: list[StateChange] = []  # since the last publication
 
     # ------------------------------------------------------------ queries
@@ -182,7 +236,7 @@ class GuestDriver:
     def is_obsolete(self) -> bool:
         """Whether the replica is invalidated and the primary has timed out, so that this driver may be closed."""
         age_ns = self._liveness.message_age_ns
-        timed_out = age_ns is None or age_ns > self._context.timeouts.peer_ns
+        timed_out = age_ns is None or age_ns > self._host.timeouts.peer_ns
         return timed_out and self.state is SecondaryState.INVALIDATED
 
     @property
@@ -238,22 +292,21 @@ class GuestDriver:
 
     @contextmanager
     def _publishing(self) -> Iterator[None]:
-        """Publish the guest's state at the end of the outermost such block, because one event can cause others. Then
-        report the changes, so that `status` is never older than the log or the history.
+        """Enclose one event, message or tick. Publish the guest's state at its end. Then report the changes, so that
+        `status` is never older than the log or the history.
         """
-        if self._in_event:
-            yield
-            return
+        assert not self._in_event, "the driver is not re-entrant"
         self._in_event = True
         try:
             yield
-            self._context.publish(self.uuid)
+            if self._status_changed:
+                self._guests.publish(self.uuid)
         finally:
-            self._in_event = False
+            self._in_event = self._status_changed = False
             changes, self._changes = self._changes, []
             for change in changes:
                 self._reporter.log_change(change)
-                self._context.on_state(change)
+                self._guests.report_change(change)
 
     def build_status(self) -> ReplicaStatus:
         """Return the status to publish."""
@@ -282,12 +335,12 @@ class GuestDriver:
             replica_bytes=self._worker.nbytes,
             disks=self._worker.disks.status(),
             warm=self._worker.warm(),
-            host_dir=str(self._context.failover_log.records.host_dir.absolute()),
+            host_dir=str(self._host.records.host_dir.absolute()),
         )
 
     def unpublished_problem(self) -> Problem | None:
         """See StatusSource."""
-        return self._not_ready(self._storage_stall())
+        return self._not_ready(self._monitor.storage_stall())
 
     def _not_ready(self, stall: Problem | None) -> Problem | None:
         """Return why a guest that should be protected could not fail over now."""
@@ -300,12 +353,6 @@ class GuestDriver:
         if state not in READY_STATES or machine.session.resync_reason:
             return self._reporter.reason or machine.session.resync_reason
         return machine.session.vm_lost or self._monitor.problem() if state is SecondaryState.STANDBY else None
-
-    def _storage_stall(self) -> Problem | None:
-        stall = self._worker.disks.stall
-        return (
-            Problem("storage-stalled", f"{problems.sentence(stall)} A failover would have to wait.") if stall else None
-        )
 
     # ------------------------------------------------------------ messages from the primary
 
@@ -334,35 +381,37 @@ class GuestDriver:
             self._receiver.yield_memory()
             detail = f"the guest is {message.guest}; {message.detail}"
             running = message.guest is messages.GuestCondition.RUNNING
-            self.handle(ev.EngineLostReceived(session, running, detail, self._clock()))
+            self._handle(ev.EngineLostReceived(session, running, detail, self._clock()))
             return
-        self.handle(ev.MessageReceived(session))
-        self._receiver.on_primary_alive()
+        self._handle(ev.MessageReceived(session))
+        self._handle(self._receiver.request_space())
+        self._handle(self._receiver.retry_blocked())
         if stall := self._worker.disks.stall:
-            self.handle(ev.StorageStalled(session, str(stall), self._receiver.waits_for_sync))
+            self._handle(ev.StorageStalled(session, str(stall), self._receiver.waits_for_sync))
         match message:
             case messages.Heartbeat():
                 self._on_heartbeat(message)
             case messages.Query(epoch, part):
-                self.handle(ev.QueryReceived(session))
-                self._receiver.query(epoch, part)
+                self._handle(ev.QueryReceived(session))
+                self._handle(self._receiver.query(epoch, part))
             case messages.ContentReply(content) if self._content_request and has_live_session(self.machine):
-                self._open_disks(session, partial(self._worker.open_disks, self._hello, peer.address, content))
+                self._content_request = None
+                self._replica_jobs.submit(self._open_disks, self._hello, peer.address, content)
             case messages.RegionsRequest():
-                self._send_regions(message)
+                self._disk_jobs.submit(self._read_regions, self._hello, message)
             case messages.Invalidate(reason, keep_pages, split_brain):
-                self.handle(ev.InvalidateReceived(session, reason, keep_pages))
+                self._handle(ev.InvalidateReceived(session, reason, keep_pages))
                 if split_brain and self.state is SecondaryState.INVALIDATED:  # the primary exits, and cannot report it
                     self._raise_new_alarm(split_brain)
-                    self.store_conflict(split_brain, lambda: None)
+                    self._record_jobs.submit(store_conflict, self._host.records, self.uuid, self.name, split_brain)
             case messages.End(reason, disks):
-                self.handle(ev.EndReceived(session, reason, disks))
+                self._handle(ev.EndReceived(session, reason, disks))
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
-                self._colo.on_request(attempt, self._hello.interval_ns)
+                self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
             case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # otherwise it is repeated
-                self._replica_jobs.submit(self._worker.prepare, ignore_result)
-                self._switchover.check_ready(partial(self._check_can_start, self._hello), self._send)
+                self._replica_jobs.submit(self._worker.prepare)
+                self._monitor.check_switchover(self._hello.info)
 
     def on_handover(self, peer: Peer, header: Header) -> bool:
         """Handle a HANDOVER of any session. Return False if it is unanswered, and the ownership record decides."""
@@ -372,20 +421,17 @@ class GuestDriver:
         self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header)))
         return self.managed or self._switchover.on_handover(peer, header)  # a cluster replies by its record
 
-    def _check_can_start(self, hello: messages.Hello) -> Problem | None:
-        """Return why a promotion would fail now. Fencing does not count. May hang."""
-        return self._storage_stall() or self._worker.problem() or self._context.readiness.problem(hello.info)
-
     def on_bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
         """Handle a bulk frame of the current session and term. Raises FrameError."""
         if header.kind is Kind.MIRROR:  # on a separate connection, whose faults do not suspend the session
-            self._colo.on_mirror(peer, header, payload)
+            if result := self._colo.on_mirror(peer, header, payload):
+                self.handle(result)
             return
         self._connections.bulk_peer = peer
         if header.kind is Kind.DIGESTS_REQUEST:
             self._send_digests(peer)
-        else:
-            self._receiver.frame(header, payload)
+        elif aborted := self._receiver.frame(header, payload):
+            self.handle(aborted)
 
     def on_bad_frame(self, peer: Peer, text: str) -> None:
         """Suspend the session if the malformed frame arrived on one of its connections."""
@@ -399,26 +445,10 @@ class GuestDriver:
             storage = (disks.synced_epoch, disks.stall is not None, disks.capacities)
             self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *storage))
 
-    def _send_regions(self, request: messages.RegionsRequest) -> None:
-        hello = self._hello
-
-        def send(reply: messages.RegionsReply) -> None:
-            if hello.session == self.machine.session.number:
-                self._send(reply)
-
-        self._flusher.compare(request, DigestKey(hello.digest_seed), send)
-
     def _send_digests(self, peer: Peer) -> None:
-        hello = self._hello
         if self._digests:
             self._digests.cancel()
-
-        def compute(first: int, count: int, then: Callable[[bytes], None]) -> None:
-            self._replica_jobs.submit(lambda: self._worker.digests(first, count), then)
-
-        send = partial(self._link.send_bulk, peer)  # only the requesting connection reads them
-        key = DigestKey(hello.digest_seed)
-        self._digests = DigestSender(hello.session, hello.term, hello.info.nr_pfns, key, compute, send)
+        self._digests = DigestSender(self._hello, self._worker, self._replica_jobs, self._host.server, peer)
 
     @property
     def _hello(self) -> messages.Hello:
@@ -438,27 +468,29 @@ class GuestDriver:
     def tick(self, now_ns: int) -> None:
         """Run the timers. This also publishes what has changed without an event."""
         with self._publishing():
+            self._status_changed = True
             self._tick(now_ns)
 
     def _tick(self, now_ns: int) -> None:
         unreachable_ns = self._tick_liveness(now_ns)
         self._receiver.tick()
-        self._colo.tick()
+        self._handle(self._colo.tick())
         self._tick_disks(now_ns)
         if self._digests:
             self._digests.tick()
-        if self.state in REPLICATING and self._monitor.check_if_due(now_ns) and self.state is SecondaryState.STANDBY:
-            self._replica_jobs.submit(self._worker.sync, self._on_image_synced)
-            self._replica_jobs.submit(self._worker.prepare, ignore_result)  # in case the prepared domain has died
+        checking = self.state in REPLICATING and self._monitor.check_if_due(self._hello.info, now_ns)
+        if checking and self.state is SecondaryState.STANDBY:
+            self._replica_jobs.submit(self._sync_image)
+            self._replica_jobs.submit(self._worker.prepare)  # in case the prepared domain has died
         if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
             self._next_poll_ns = None
-            self._fencer_jobs.submit(lambda: self._context.is_running(self.uuid), self._on_guest_polled)
+            self._fencer_jobs.submit(lambda: PollDone(self._host.domains.runs_promoted(self.uuid)))
         if unreachable_ns is None:
             return
         if unreachable_ns > MAX_UNREACHABLE_NS and self._worker.in_memory:
             self._drop_partial_copy()
         waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED)
-        self.handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
+        self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
 
     def _tick_liveness(self, now_ns: int) -> int | None:
         """Return how long the primary has been unreachable, 0 if it is reachable, or None if that is unknown."""
@@ -475,36 +507,106 @@ class GuestDriver:
         return unreachable_ns
 
     def _tick_disks(self, now_ns: int) -> None:
-        if not self.quiescer.holds(journal_full=self._receiver.waits_for_sync):
+        if not self._quiescer.holds(journal_full=self._receiver.waits_for_sync):
             self._flusher.tick(now_ns)
         self._volume_monitor.tick(now_ns)
         stall = self._worker.disks.stall
         self._metrics.storage_stalled(stall.seconds if stall else 0)
-        before, self._stall = self._stall, self._storage_stall() if stall else None
+        before, self._stall = self._stall, self._monitor.storage_stall()
         if self._stall and not before:
             self._raise_alarm(self._stall)
 
     def _drop_partial_copy(self) -> None:
         """Free the pages of an abandoned full sync for other guests."""
         if self.state is SecondaryState.SYNCING and not self.machine.pending:
-            self.handle(ev.ReplicaDamaged(problems.SYNC_ABANDONED))
+            self._handle(ev.ReplicaDamaged(problems.SYNC_ABANDONED))
         elif self.state is SecondaryState.INVALIDATED and self._receiver.has_pages:
             self._receiver.drop(keep_pages=False)
 
     # ------------------------------------------------------------ events and instructions
 
-    def handle(self, event: ev.SecondaryEvent) -> None:
+    def _on_queued(self, event: GuestEvent | Exception) -> None:
+        with self._guests.isolating(self.uuid):
+            if isinstance(event, Exception):
+                raise event
+            self.handle(event)
+
+    def handle(self, event: GuestEvent) -> None:
+        """Handle an event, and publish the result."""
         with self._publishing():
-            before, defects = self.state, self.machine.defects
-            instructions = self.machine.handle(event)
-            if self.machine.defects != defects:
-                self._defect_since_ns = self._clock()
-            self.trace.record(event, instructions, self.state)
-            for instruction in instructions:
-                self._execute(instruction)
-            if self.state is not before:
-                self._on_state_change(before, self.state)
-            self._colo.follow()
+            self._handle(event)
+
+    def _handle(self, event: GuestEvent | None) -> None:
+        while event is not None:
+            event = self._dispatch(event)
+
+    def _dispatch(self, event: GuestEvent) -> GuestEvent | None:
+        """Pass an event to the part that it is for. Return the event that follows from it at once, if any."""
+        result: GuestEvent | None = None
+        match event:
+            case FramePrefetched(prefetcher):
+                prefetcher.on_prefetched()
+            case ev.SecondaryEvent():
+                self._run_machine(event)
+                result = self._colo.follow()
+            case AdmissionDone():
+                result = self._receiver.on_admission_done(event)
+            case PartCommitted():
+                result = self._receiver.on_committed(event)
+            case PartRejected(problem):
+                self._raise_new_alarm(problem)
+            case VmReadable():
+                result = self._colo.on_readable()
+            case VmCreated(instance):
+                result = self._colo.on_created(instance)
+            case DisksSynced():
+                self._on_disks_synced(event)
+            case VolumesVerified():
+                result = self._on_volumes_verified(event)
+            case Quiesced():
+                self._quiescer.on_quiesced(event)
+            case DigestsComputed(sender, digests):
+                sender.on_computed(digests)
+            case ReplyReady():
+                self._on_reply_ready(event)
+            case FenceChecked() | HostChecked() | SwitchoverChecked():
+                self._on_checked(event)
+            case DisksReady():
+                result = self._on_disks_ready(event)
+            case ConflictStored(refusal):
+                self._connections.refuse(refusal.session, refusal.code, refusal.text)
+            case PollDone(running):
+                self._next_poll_ns = self._clock() + GUEST_POLL_NS
+                result = None if running is None else ev.GuestPolled(running, self._clock())
+            case JobsDone(command, remaining):
+                self._await_jobs(command, remaining)
+            case ev.Alarm():
+                self._execute(event)
+            case _:
+                self._status_changed = True
+                result = self._colo.handle(event)
+        return result
+
+    def _run_machine(self, event: ev.SecondaryEvent) -> None:
+        match event:
+            case ev.ProbeDone():
+                event = replace(event, neighbour_age=self._liveness.neighbour_age())
+            case ev.FenceDone():
+                self._metrics.fence_attempt(event.result.fenced)
+            case ev.StartFailed() if event.memory_lost:
+                self._receiver.reset()
+        before, defects = self.state, self.machine.defects
+        self._status_changed = True
+        instructions = self.machine.handle(event)
+        if self.machine.defects != defects:
+            self._defect_since_ns = self._clock()
+        self.trace.record(event, instructions, self.state)
+        for instruction in instructions:
+            self._execute(instruction)
+        if self.state is not before:
+            self._on_state_change(before, self.state)
+        if isinstance(event, ev.CommitDone | ev.CommitFailed):
+            self._receiver.after_commit()
 
     def _on_state_change(self, before: SecondaryState, after: SecondaryState) -> None:
         detector, now_ns = self._liveness.detector, self._clock()
@@ -534,10 +636,10 @@ class GuestDriver:
             case ev.SendHelloAck():
                 self._send_hello_ack(step)
             case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
-                # Store it first, so that `status` shows the split brain once the engine has exited.
                 conflict = Problem(step.code, text)
                 self._raise_new_alarm(conflict)
-                self.store_conflict(conflict, lambda: self._connections.refuse(session, step.code, text))
+                self._record_jobs.submit(store_conflict, self._host.records, self.uuid, self.name, conflict)
+                self._record_jobs.put_when_done(ConflictStored(step))
             case ev.SendRefused(session, code, text):
                 self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
             case ev.SendAck(epoch, part, final):
@@ -564,38 +666,32 @@ class GuestDriver:
             case ev.DropReplica(keep_pages, ended):
                 self._receiver.drop(keep_pages=keep_pages, ended=ended)
             case ev.FlushDisks(session):
-                self._replica_jobs.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()), self.handle)
+                self._replica_jobs.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()))
             case ev.SuspendSession():
                 self._receiver.suspend()
             case ev.ProbePeer(attempt):
-                self._fencer_jobs.submit(partial(self._fencer.probe, attempt, self._last_contact_ns()), self._on_probed)
+                self._fencer_jobs.submit(self._fencer.probe, attempt, self._last_contact_ns())
             case ev.FencePeer(attempt):
                 self._fence(attempt, self._last_contact_ns(), override_only=False)
             case ev.RequireOverride(attempt, _, defects):
                 since_ns = max(self._last_contact_ns(), self._defect_since_ns if defects else 0)
                 self._fence(attempt, since_ns, override_only=True)
-            case ev.StoreTerm(copy=Copy.CURRENT):
-                # The owner's volumes must have every acked write, even if this process dies right after storing it.
-                self._flush_disks(partial(self._store_term, step), secondary_vm=step.secondary_vm)
-            case ev.StoreTerm():
-                self._store_term(step, None)
-            case ev.StoreClaim():
-                # Once the claim is stored, the guest may have to boot from these volumes.
-                self._flush_disks(partial(self._store_claim, step), secondary_vm=step.secondary_vm)
+            case ev.StoreTerm(copy=Copy.STALE):
+                self._record_jobs.submit(self._fencer.store_term, step)
+            case ev.StoreTerm() | ev.StoreClaim():
+                # The volumes must have every acked write, even if this process dies right after storing it.
+                self._replica_jobs.submit(self._flush_disks, step)
             case ev.StoreOverride(term):
-                records, run_dir = self._context.failover_log.records, self._context.run_dir
-                store = partial(claims.store_override, records, run_dir, self.uuid, term)
-                self._fencer_jobs.submit(store, self._on_override_stored)
+                self._record_jobs.submit(self._store_override, term)
+                self._record_jobs.submit(self._load_record)
             case ev.StartGuest():
                 self._start_guest(step)
             case ev.ResumeFailover():
-                self._replica_jobs.submit(
-                    partial(self._worker.resume, paused=self._context.promote_paused), self.handle
-                )
+                self._replica_jobs.submit(self._worker.resume, paused=self._host.options.promote_paused)
             case ev.Relinquish(term, epoch):
-                self._replica_jobs.submit(partial(self._worker.relinquish, term, epoch), self.handle)
+                self._replica_jobs.submit(self._worker.relinquish, term, epoch)
             case ev.ClearFailoverRecord():
-                self._fencer_jobs.submit(self._fencer.clear_record, ignore_result)
+                self._record_jobs.submit(self._fencer.clear_record)
             case ev.Alarm(problem, with_trace):
                 self._raise_alarm(problem)
                 if with_trace:
@@ -620,25 +716,15 @@ class GuestDriver:
             self._digests = None
         self._receiver.start_session(hello)
         self._liveness.start_session(hello.info.host)
-        self._open_disks(step.session, partial(self._worker.start_session, hello, peer.address))
+        self._content_request = None
+        self._fencer.describe(hello.info, peer.address)
+        self._record_jobs.submit(self._fencer.clear_record)  # the guest runs, so an interrupted failover is obsolete
+        self._replica_jobs.submit(self._open_session, hello, peer.address)
         self._monitor.start_session(hello.info, peer.address)
 
-    def _open_disks(self, session: int, job: Callable[[], ev.SecondaryEvent | messages.ContentRequest | None]) -> None:
-        """Run ReplicaWorker.start_session() or open_disks(). HELLO_ACK waits until one of them returns None."""
-        self._content_request = None
-
-        def done(result: ev.SecondaryEvent | messages.ContentRequest | None) -> None:
-            if not isinstance(result, messages.ContentRequest):
-                self.handle(result or ev.SessionOpened(session))
-            elif session == self.machine.session.number:
-                self._content_request = result
-                self._send(result)
-
-        self._replica_jobs.submit(job, done)
-
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
-        hello, context = self._connections.accept(step.session), self._context
-        has_image = self._receiver.has_pages or context.image_exists(self.uuid)
+        hello = self._connections.accept(step.session)
+        has_image = self._receiver.has_pages or self._worker.has_image_file
         self._send(
             messages.HelloAck(
                 step.session,
@@ -646,8 +732,8 @@ class GuestDriver:
                 step.last_epoch,
                 step.replica_epoch,
                 has_image,
-                context.budget.limit,
-                context.identity,
+                self._host.budget.limit,
+                self._host.identity,
                 self._worker.disks.synced_disks,
             )
         )
@@ -670,107 +756,155 @@ class GuestDriver:
                 return ev.FenceDone(attempt, FenceResult(False, str(problem)), self._clock())
             return self._fencer.fence(attempt, term, epoch, since_ns, override_only=override_only, returned=returned)
 
-        self._fencer_jobs.submit(fence, self._on_fence_done)
-
-    def _flush_disks(self, then: Callable[[Problem | None], None], *, secondary_vm: bool) -> None:
-        """Bring the volumes to the state of the copy to promote. `then` receives why that has failed, or None."""
-
-        def flushed(result: Problem | ev.SecondaryVmEnded | None) -> None:
-            if isinstance(result, ev.SecondaryVmEnded):
-                self.handle(result)
-                result = Problem("secondary-vm-lost", f"The secondary VM has ended: {problems.sentence(result.text)}")
-            then(result)
-
-        self._replica_jobs.submit(self._worker.flush_vm_disks if secondary_vm else self._worker.flush_disks, flushed)
+        self._fencer_jobs.submit(fence)
 
     def _start_guest(self, step: ev.StartGuest) -> None:
         level = logging.DEBUG if self._reporter.retrying else logging.INFO
         action = "Promoting the secondary VM, which has run" if step.secondary_vm else "Starting the guest"
         log.log(level, "%s: %s from epoch %d.", self.label, action, step.epoch)
-        term, paused = self.machine.term, self._context.promote_paused
-
-        def finished(event: ev.GuestStarted | ev.StartFailed) -> None:
-            if isinstance(event, ev.StartFailed) and event.memory_lost:
-                self._receiver.reset()
-            self.handle(event)
-
-        self._replica_jobs.submit(
-            partial(self._worker.start, term, paused=paused, secondary_vm=step.secondary_vm), finished
-        )
-
-    def _store_term(self, step: ev.StoreTerm, flush_problem: Problem | None) -> None:
-        if flush_problem:
-            self.handle(ev.TermFailed(str(flush_problem), self._clock()))
-        else:
-            self._fencer_jobs.submit(lambda: self._fencer.store_term(step), self.handle)
-
-    def _store_claim(self, step: ev.StoreClaim, flush_problem: Problem | None) -> None:
-        def stored(problem: Problem | None) -> None:
-            self.handle(
-                ev.ClaimFailed(step.term, str(problem), self._clock()) if problem else ev.ClaimStored(step.term)
-            )
-
-        def check() -> Problem | None:
-            return flush_problem or self._volume_monitor.before_fence()
-
-        records = self._context.failover_log.records
-        self._fencer_jobs.submit(partial(claims.store_claim, records, self.uuid, step, check), stored)
-
-    def _on_override_stored(self, problem: Problem | None) -> None:
-        try:
-            self.handle(ev.RecordLoaded(self._context.failover_log.records.load(self.uuid)))
-        except StateError as error:
-            problem = problem or Problem("record-unreadable", str(error))
-        if problem:
-            self._raise_alarm(problem)
+        term, paused = self.machine.term, self._host.options.promote_paused
+        self._replica_jobs.submit(self._worker.start, term, paused=paused, secondary_vm=step.secondary_vm)
 
     def _raise_alarm(self, problem: Problem) -> None:
-        with self._publishing():
-            self._reporter.alarm = problem = self._reporter.named(problem)
-            self._metrics.alarm()
-            log.error("%s: %s", self.label, problem)
+        self._status_changed = True
+        self._reporter.alarm = problem = self._reporter.named(problem)
+        self._metrics.alarm()
+        log.error("%s: %s", self.label, problem)
 
     def _raise_new_alarm(self, problem: Problem) -> None:
         if self._reporter.named(problem) != self._reporter.alarm:
             self._raise_alarm(problem)
 
+    # ------------------------------------------------------------ jobs, on the guest's threads
+
+    def _open_session(self, hello: messages.Hello, address: str) -> GuestEvent:
+        return _opened(hello.session, self._worker.start_session(hello, address))
+
+    def _open_disks(self, hello: messages.Hello, address: str, content: Mapping[str, ContentReport]) -> GuestEvent:
+        return _opened(hello.session, self._worker.open_disks(hello, address, content))
+
+    def _read_regions(self, hello: messages.Hello, request: messages.RegionsRequest) -> ReplyReady:
+        digests = self._worker.disks.digests(DigestKey(hello.digest_seed), request.disk, request.first, request.count)
+        return ReplyReady(hello.session, messages.RegionsReply(request.number, *digests))
+
+    def _sync_image(self) -> ev.ReplicaDamaged | None:
+        problem = self._worker.sync()
+        return ev.ReplicaDamaged(problem) if problem else None
+
+    def _flush_disks(self, step: ev.StoreTerm | ev.StoreClaim) -> DisksReady:
+        return DisksReady(step, self._worker.flush_vm_disks() if step.secondary_vm else self._worker.flush_disks())
+
+    def _verify_disks(self, step: ev.StoreClaim) -> DisksReady:
+        failpoints.point("secondary.before-claim")
+        return DisksReady(step, self._volume_monitor.before_fence(), verified=True)
+
+    def _store_claim(self, step: ev.StoreClaim) -> ev.ClaimStored | ev.ClaimFailed:
+        problem = store_claim(self._host.records, self.uuid, step)
+        return ev.ClaimFailed(step.term, str(problem), self._clock()) if problem else ev.ClaimStored(step.term)
+
+    def _store_override(self, term: int) -> ev.Alarm | None:
+        problem = store_override(self._host.records, self._host.options.run_dir, self.uuid, term)
+        return ev.Alarm(problem) if problem else None
+
+    def _load_record(self) -> ev.RecordLoaded | ev.Alarm:
+        try:
+            return ev.RecordLoaded(self._host.records.load(self.uuid))
+        except StateError as error:
+            return ev.Alarm(Problem("record-unreadable", str(error)))
+
     # ------------------------------------------------------------ results of jobs
 
-    def _on_probed(self, event: ev.ProbeDone) -> None:
-        self.handle(replace(event, neighbour_age=self._liveness.neighbour_age()))
+    def _on_reply_ready(self, event: ReplyReady) -> None:
+        if event.session == self.machine.session.number:
+            if isinstance(event.message, messages.ContentRequest):
+                self._content_request = event.message
+            self._send(event.message)
 
-    def _on_fence_done(self, event: ev.FenceDone) -> None:
-        self._metrics.fence_attempt(event.result.fenced)
-        self.handle(event)
-
-    def _on_guest_polled(self, running: bool | None) -> None:
-        now_ns = self._clock()
-        self._next_poll_ns = now_ns + GUEST_POLL_NS
-        if running is not None:
-            self.handle(ev.GuestPolled(running, now_ns))
-
-    def _on_readiness(self, problem: Problem | None) -> None:
-        if problem:
+    def _on_disks_synced(self, event: DisksSynced) -> None:
+        if problem := self._flusher.on_synced(event):
             self._raise_alarm(problem)
+        if event.ok:
+            self._receiver.on_disks_synced()
+
+    def _on_volumes_verified(self, event: VolumesVerified) -> ev.ReplicaDamaged | None:
+        self._volume_monitor.on_verified(event)
+        if (problem := event.problem) and self.state in REPLICATING:
+            return ev.ReplicaDamaged(problem)
+        if problem and problem.message not in str(self._reporter.alarm):  # the alarm of a failed failover quotes it
+            self._raise_alarm(problem)
+        return None
+
+    def _on_disks_ready(self, event: DisksReady) -> GuestEvent | None:
+        step, problem = event.step, event.problem
+        if isinstance(problem, ev.SecondaryVmEnded):
+            self._run_machine(problem)
+            problem = Problem("secondary-vm-lost", f"The secondary VM has ended: {problems.sentence(problem.text)}")
+        if isinstance(step, ev.StoreTerm):
+            if problem:
+                return ev.TermFailed(str(problem), self._clock())
+            self._record_jobs.submit(self._fencer.store_term, step)
+        elif problem:
+            return ev.ClaimFailed(step.term, str(problem), self._clock())
+        elif event.verified:
+            self._record_jobs.submit(self._store_claim, step)
         else:
-            self._context.publish(self.uuid)
-            log.info("%s: This host is ready for failover.", self.label)
+            self._fencer_jobs.submit(self._verify_disks, step)
+        return None
 
-    def _on_image_synced(self, problem: Problem | None) -> None:
-        if problem:
-            self.handle(ev.ReplicaDamaged(problem))
-
-    def _on_volume_changed(self, problem: Problem) -> None:
-        if self.state in REPLICATING:
-            self.handle(ev.ReplicaDamaged(problem))
-        elif problem.message not in str(self._reporter.alarm):  # the alarm of a failed failover quotes it
-            self._raise_alarm(problem)
+    def _on_checked(self, event: MonitorEvent) -> None:
+        match event:
+            case FenceChecked() if problem := self._monitor.on_fence_checked(event):
+                self._raise_alarm(problem)
+            case HostChecked(problem) if self._monitor.on_host_checked(event):
+                if problem:
+                    self._raise_alarm(problem)
+                else:
+                    self._guests.publish(self.uuid)
+                    log.info("%s: This host is ready for failover.", self.label)
+            case SwitchoverChecked(problem):
+                if self.state is not SecondaryState.STANDBY or not self.machine.accepts_epochs:
+                    problem = problem or self.machine.reason or problems.HANDOVER_WITHOUT_REPLICA
+                self._send(messages.SwitchoverReply(problem))
 
     # ------------------------------------------------------------ commands
 
-    def force_failover(self, now_ns: int) -> None:
-        """Accept an operator's confirmation at `now_ns` in place of the fence. Thread-safe. Raises FenceError if no
-        failover awaits it, and VolumeError if the guest could not start from its volumes.
+    def on_command(self, command: commands.Command) -> None:
+        """Execute a command, and reply now or once its jobs are done. Raises CheckpointdError to refuse it."""
+        # In this order, because the result of each thread's job may lead to a job of the next.
+        threads = (self._replica_jobs, self._fencer_jobs, self._record_jobs)
+        match command:
+            case commands.ForceFailover():
+                self._force_failover(command.now_ns)
+                command.reply.set_result(None)
+            case commands.Claim():
+                self._claim(command.term)
+                command.reply.set_result(None)
+            case commands.Evict() if self.machine.evictable and (command.replica or not self.machine.has_replica):
+                self.handle(ev.EvictionRequested(command.reason))
+                self._await_jobs(command, threads)
+            case commands.Evict():
+                command.reply.set_result(False)
+            case commands.AwaitJobs():
+                self._await_jobs(command, threads)
+            case commands.Quiesce():
+                self._quiescer.quiesce(command.token, command.timeout_ns, command.reply)
+            case commands.RenewQuiesce():
+                self._quiescer.renew(command.token)
+                command.reply.set_result(None)
+            case commands.Unquiesce():
+                self._quiescer.unquiesce(command.token)
+                command.reply.set_result(None)
+
+    def _await_jobs(self, command: commands.Command, threads: Sequence[JobQueue[JobsDone]]) -> None:
+        """Reply whether the volumes are closed, once each of `threads` in turn has done its jobs."""
+        if threads:
+            threads[0].put_when_done(JobsDone(command, threads[1:]))
+        else:
+            command.reply.set_result(not self._worker.disks.are_open)
+
+    def _force_failover(self, now_ns: int) -> None:
+        """Accept an operator's confirmation at `now_ns` in place of the fence. Raises FenceError if no failover awaits
+        it, and VolumeError if the guest could not start from its volumes.
         """
         if not self.machine.can_force:
             raise FenceError(f"No failover of {self.label} is waiting for a fence. Run `checkpointd status`.")
@@ -781,9 +915,9 @@ class GuestDriver:
             )
         self._fencer.forced_ns = now_ns
         if self.managed:
-            self._link.post(partial(self.handle, ev.ClaimRequested(self.machine.term, forced=True)))
+            self.handle(ev.ClaimRequested(self.machine.term, forced=True))
 
-    def claim(self, term: int) -> None:
+    def _claim(self, term: int) -> None:
         """Begin the claim of a managed guest, unless it has begun. Raises OwnershipError if it cannot."""
         self.handle(ev.ClaimRequested(term))
         if self.machine.term != term or self.state not in CLAIMS:
@@ -792,31 +926,9 @@ class GuestDriver:
                 f"{self._reporter.reason or 'The primary is reachable.'}"
             )
 
-    def after_replica_jobs(self, then: Callable[[], object]) -> None:
-        """Call `then` on the server thread once the replica thread has executed all earlier instructions."""
-        self._replica_jobs.submit(lambda: None, lambda _: ignore_result(then()))
-
-    def evict(self, reason: str, *, replica: bool, then: Callable[[bool], None]) -> None:
-        """Drop this process's copy of the guest; a memory replica only with `replica`. `then` receives whether that
-        succeeded, once the volumes are closed and the failover record is removed.
-        """
-        if not self.machine.evictable or (self.machine.has_replica and not replica):
-            then(False)
-            return
-        self.handle(ev.EvictionRequested(reason))
-        self._replica_jobs.submit(
-            lambda: not self._worker.disks.are_open, lambda closed: self._fencer_jobs.submit(lambda: closed, then)
-        )
-
-    def store_conflict(self, conflict: Problem | None, then: Callable[[], object]) -> None:
-        """Store or clear a split brain. Then call `then` on the server thread."""
-        store = partial(self._fencer.store_conflict, self._reporter.name, conflict)
-        self._fencer_jobs.submit(store, lambda _: ignore_result(then()))
-
     def scan_disks(self, record: Ownership) -> None:
         """Read the state in which an earlier process left the guest's volumes, for status."""
-        disks = self._worker.disks
-        self._replica_jobs.submit(lambda: disks.load_stored_state(record.name, record.replicas), ignore_result)
+        self._replica_jobs.submit(self._worker.disks.load_stored_state, record.name, record.replicas)
 
     def may_exit(self, *, may_request: bool) -> bool:
         """Advance the daemon's shutdown (see ev.ExitRequested), and return whether this guest allows the exit."""
@@ -851,7 +963,7 @@ class GuestDriver:
 
     def disconnect(self) -> None:
         """Drop the results of all jobs from now on."""
-        self._link.disconnect()
+        self._events.disconnect()
 
     def on_heartbeat_in_quarantine(self) -> None:
         """Cancel a fence in progress, as any message of the primary does."""
@@ -865,6 +977,7 @@ class GuestDriver:
             self._receiver.commit_acked,
             self._colo.interrupt,
             partial(self._fencer_jobs.close, self._fencer.close),
+            self._record_jobs.wait,
             self._replica_jobs.close,
             self._colo.close,
             self._disk_jobs.close,
@@ -894,5 +1007,12 @@ class GuestDriver:
     def report_restart(self, cause: Problem) -> None:
         """Report the end of the quarantine that `cause` had begun."""
         with self._publishing():
-            self._reporter.alarm = cause
+            self._reporter.alarm, self._status_changed = cause, True
             self._on_state_change(SecondaryState.QUARANTINED, self.state)
+
+
+def _opened(session: int, result: ev.SecondaryEvent | messages.ContentRequest | None) -> GuestEvent:
+    """Return the event for a result of ReplicaWorker.open_disks(). HELLO_ACK waits for SessionOpened."""
+    if isinstance(result, messages.ContentRequest):
+        return ReplyReady(session, result)
+    return result or ev.SessionOpened(session)

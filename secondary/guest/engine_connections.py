@@ -7,13 +7,12 @@ from collections.abc import Callable
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, compare_memory
 from checkpointd.ha.ownership import Lineage, Ownership
-from checkpointd.secondary.guest.context import ServerLink
 from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.util.domain_info import identity_of, same_host
 from checkpointd.wire import messages
-from checkpointd.wire.server import Peer
+from checkpointd.wire.server import Peer, ReplicationServer
 
 # The state machine defers only the last HELLO, so only a faulty peer reaches this limit.
 MAX_PENDING_HELLOS = 8
@@ -26,12 +25,12 @@ class Connections:
     unanswered HELLOs, which only selects the connection: BeginSession carries its HELLO, and that is then kept.
     """
 
-    def __init__(self, machine: SecondaryMachine, link: ServerLink) -> None:
+    def __init__(self, machine: SecondaryMachine, server: ReplicationServer) -> None:
         self.peer: Peer | None = None  # the session's control connection
         self.hello: messages.Hello | None = None  # of the session
         self.bulk_peer: Peer | None = None  # the connection of the session's last frame
         self._machine = machine
-        self._link = link
+        self._server = server
         self._stored_term = 0  # in the ownership record, at the last HELLO
         self._pending: dict[int, tuple[Peer, messages.Hello]] = {}  # unanswered HELLOs by session
 
@@ -103,12 +102,12 @@ class Connections:
         peer = pending[0] if pending else self.peer
         if peer is not None and not self._machine.muted:
             term = max(self._machine.term, self._stored_term)
-            self._link.send(peer, messages.Refused(session, term, code, text), session=session, term=term)
+            self._server.send(peer, messages.Refused(session, term, code, text), session=session, term=term)
 
     def send(self, message: messages.FromSecondary) -> None:
         """Send a message to the session's primary. If it is lost, the primary repeats its request."""
         if self.peer and self.hello and self._is_open(self.hello):
-            self._link.send(self.peer, message, session=self.hello.session, term=self.hello.term)
+            self._server.send(self.peer, message, session=self.hello.session, term=self.hello.term)
 
     def watch_for_hello(self) -> Callable[[], bool]:
         """Return a thread-safe test of whether a new engine on the primary's host has sent HELLO since this call."""

@@ -6,12 +6,15 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from enum import Enum, auto
+from pathlib import Path
 
 from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.ha import permits
 from checkpointd.ha.failover_log import PROOF_KEPT, FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, FenceTarget, HostProbe, NoFence
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
@@ -68,7 +71,7 @@ def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: Domain
 
 
 class Fencer:
-    """Probes and fences one guest's primary, and stores terms. The methods block, and run on the fencer thread."""
+    """Probes and fences one guest's primary, and stores terms. The methods block."""
 
     def __init__(
         self,
@@ -79,7 +82,7 @@ class Fencer:
         clock: Clock,
     ) -> None:
         """`fence_timeout` is in seconds."""
-        self.forced_ns: int | None = None  # when an operator last ran `failover --force`; set by any thread
+        self.forced_ns: int | None = None  # when an operator last ran `failover --force`
         self._uuid = uuid
         self._records = failover_log.records
         self._failover_log = failover_log
@@ -93,7 +96,6 @@ class Fencer:
     def start_session(self, info: DomainInfo, address: str) -> Problem | None:
         """Create the fence for a new session, while the primary is reachable."""
         self.close()
-        self.clear_record()  # the guest runs on the primary, so an interrupted failover is obsolete
         self.describe(info, address)
         try:
             self._fence = self._make_fence(info, address)
@@ -209,19 +211,6 @@ class Fencer:
             return ev.TermFailed(str(error), self._clock())
         return ev.TermStored(step.term, step.copy)
 
-    def store_conflict(self, name: str, conflict: Problem | None) -> None:
-        """Store or clear the split brain of the guest `name`. Errors are logged."""
-        try:
-            self._records.update(
-                self._uuid, lambda record: replace(record, conflict=conflict, name=record.name or name)
-            )
-        except StateError as error:
-            log.error(
-                "%s: Cannot update the guest's split-brain record, so `checkpointd status` may be outdated. %s",
-                self._uuid,
-                error,
-            )
-
     def clear_record(self) -> None:
         """Remove the guest's failover record."""
         self._failover_log.clear(self._uuid)
@@ -237,3 +226,31 @@ class Fencer:
     @property
     def _override_proof(self) -> str:
         return f"an operator confirmed that the guest no longer runs on {self._address}"
+
+
+def store_claim(records: OwnershipStore, uuid: str, step: ev.StoreClaim) -> Problem | None:
+    """Store the claim. The disks must be synced. Blocks."""
+
+    def claimed(record: Ownership) -> Ownership:
+        record = replace(record, next_epoch=max(record.next_epoch, step.next_epoch))
+        return record.claimed(step.term, step.epoch, boot_id(), complete=step.complete)
+
+    try:
+        records.update(uuid, claimed)
+        failpoints.point("secondary.after-claim")
+    except CheckpointdError as error:
+        return Problem("claim-failed", str(error))
+    return None
+
+
+def store_override(records: OwnershipStore, run_dir: Path, uuid: str, term: int) -> Problem | None:
+    """Make this host the owner without etcd, unless its claim in `term` has been resolved meanwhile. Blocks."""
+
+    def forced(record: Ownership) -> Ownership:
+        return record.adopted(record.override_record()) if record.has_claim and record.term == term else record
+
+    try:
+        permits.update(records, run_dir, uuid, forced)
+    except CheckpointdError as error:
+        return Problem("override-failed", str(error), "Then repeat `checkpointd failover GUEST --force`.")
+    return None

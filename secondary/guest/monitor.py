@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.secondary.readiness import ReadinessCheck
+from checkpointd.secondary.machine import problems
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.jobs import JobThread
+from checkpointd.util.jobs import EventSink, JobQueue
 from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
@@ -28,29 +29,111 @@ CHECK_PENDING: Final = Problem(
 )
 
 
-class BackgroundCheck:
-    """Runs a check that may hang on a new thread each time, and never twice concurrently."""
+@dataclass(frozen=True, slots=True)
+class FenceChecked:
+    """The result of Fencer.check_ready(), or of Fencer.start_session() for a `new_session`."""
+
+    problem: Problem | None
+    new_session: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class HostChecked:
+    """The result of the periodic test of the fence device and this host's resources."""
+
+    problem: Problem | None
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchoverChecked:
+    """Why a promotion would fail now. Fencing does not count."""
+
+    problem: Problem | None
+
+
+MonitorEvent = FenceChecked | HostChecked | SwitchoverChecked
+
+
+class FailoverMonitor:
+    """Checks every minute, and before a switchover, that this host could start one guest. A missing fence agent or a
+    full disk would otherwise be noticed only during the failover.
+
+    Runs on the server thread. A check that may hang runs on a new thread each time, and never twice concurrently.
+    """
 
     def __init__(
-        self, name: str, check: Callable[[], Problem | None], on_change: Callable[[Problem | None], None]
+        self,
+        uuid: str,
+        host: Host,
+        fencer: Fencer,
+        worker: ReplicaWorker,
+        fencer_jobs: JobQueue[FenceChecked],
+        events: EventSink[MonitorEvent],
     ) -> None:
-        """`on_change` is called on the check's thread with each result that differs from the last."""
-        self._call = BackgroundCall(name)
-        self._check = check
-        self._on_change = on_change
-        self._started_ns = 0
-        self._result: Problem | None = CHECK_PENDING
+        self.fence_problem: Problem | None = None  # see Fencer.check_ready()
+        self.due_ns: int | None = None  # of the next check; None: one is running, or no session has started
+        self._clock = host.clock
+        self._readiness = host.readiness
+        self._fencer = fencer
+        self._worker = worker
+        self._fencer_jobs = fencer_jobs
+        self._events = events
+        self._host_check = BackgroundCall(f"monitor-{uuid[:8]}")
+        self._host_check_started_ns = 0
+        self._host_problem: Problem | None = CHECK_PENDING  # changes together with its alarm
+        self._switchover_check = BackgroundCall(f"switchover-{uuid[:8]}")
 
-    def start(self, now_ns: int) -> None:
-        """Start the check, unless it is running."""
-        if not self._call.running:
-            self._started_ns = now_ns
-            self._call.start(self._run)
+    def start_session(self, info: DomainInfo, address: str) -> None:
+        """Create the fence for a new session whose primary is at `address`."""
+        self._fencer_jobs.submit(lambda: FenceChecked(self._fencer.start_session(info, address), new_session=True))
 
-    def hung(self, now_ns: int) -> Problem | None:
-        """Return a problem if the current check hangs."""
-        elapsed_ns = now_ns - self._started_ns
-        if self._call.running and elapsed_ns > CHECK_HUNG_NS:
+    def check_if_due(self, info: DomainInfo, now_ns: int) -> bool:
+        """Start a check if one is due. Return whether it was."""
+        if self.due_ns is None or now_ns < self.due_ns:
+            return False
+        self.due_ns = None
+        self._fencer_jobs.submit(lambda: FenceChecked(self._fencer.check_ready()))
+        if not self._host_check.running:
+            self._host_check_started_ns = now_ns
+            self._host_check.start(lambda: self._events.put(self._check_host(info)))
+        return True
+
+    def check_soon(self) -> None:
+        """Make the next check due now, unless one is running. A fence may have aborted the last one."""
+        if self.due_ns is not None:
+            self.due_ns = self._clock()
+
+    def check_switchover(self, info: DomainInfo) -> None:
+        """Start the check for a SWITCHOVER_REQUEST, unless it is running."""
+        self._switchover_check.start(lambda: self._events.put(self._check_switchover(info)))
+
+    def on_fence_checked(self, event: FenceChecked) -> Problem | None:
+        """Schedule the next check. Return the problem if it is new in this session."""
+        self.due_ns = self._clock() + (0 if event.new_session else CHECK_INTERVAL_NS)
+        before, self.fence_problem = self.fence_problem, event.problem
+        return event.problem if event.new_session or event.problem != before else None
+
+    def on_host_checked(self, event: HostChecked) -> bool:
+        """Return whether the result differs from the last one."""
+        before, self._host_problem = self._host_problem, event.problem
+        return event.problem != before
+
+    def problem(self) -> Problem | None:
+        """Return why a failover would fail now."""
+        return self.fence_problem or self._hung() or self._host_problem or self._worker.problem()
+
+    def storage_stall(self) -> Problem | None:
+        """Describe hung I/O to the guest's volumes. Thread-safe."""
+        if stall := self._worker.disks.stall:
+            return Problem("storage-stalled", f"{problems.sentence(stall)} A failover would have to wait.")
+        return None
+
+    def close(self) -> None:
+        self._host_check.wait(CLOSE_TIMEOUT)
+
+    def _hung(self) -> Problem | None:
+        elapsed_ns = self._clock() - self._host_check_started_ns
+        if self._host_check.running and elapsed_ns > CHECK_HUNG_NS:
             return Problem(
                 "readiness-check-hung",
                 f"The failover readiness check has hung for {elapsed_ns // 1_000_000_000} s. A failover would "
@@ -59,99 +142,20 @@ class BackgroundCheck:
             )
         return None
 
-    def close(self) -> None:
-        self._call.wait(CLOSE_TIMEOUT)
-
-    def _run(self) -> None:
+    def _check_host(self, info: DomainInfo) -> HostChecked:
         try:
-            result = self._check()
+            fence, host = self._fencer.test_fence(), self._readiness.problem(info)
         except Exception as error:  # a bug in the check must not end the protection of any guest
-            log.exception(
-                "The failover readiness check failed unexpectedly. Replication continues. Report this as a bug, with "
-                "the output of `checkpointd diagnose`."
-            )
+            advice = "Report this as a bug, with the output of `checkpointd diagnose`."
+            log.exception("The failover readiness check failed unexpectedly. Replication continues. %s", advice)
             text = f"The failover readiness check failed unexpectedly: {error!r}."
-            result = Problem(
-                "readiness-check-failed", text, "Report this as a bug, with the output of `checkpointd diagnose`."
-            )
-        if result != self._result:
-            self._result = result
-            self._on_change(result)
+            return HostChecked(Problem("readiness-check-failed", text, advice))
+        return HostChecked(Problem(fence.code, f"{fence} {host}") if fence and host else fence or host)
 
-
-class FailoverMonitor:
-    """Checks every minute that this host could fail over one guest. A missing fence agent or a full disk would
-    otherwise be noticed only during the failover. Runs on the server thread, except _check().
-    """
-
-    def __init__(
-        self,
-        name: str,
-        fencer: Fencer,
-        worker: ReplicaWorker,
-        readiness: ReadinessCheck,
-        *,
-        fencer_jobs: JobThread,
-        post: Callable[[Callable[[], None]], None],
-        clock: Callable[[], int],
-        report: Callable[[Problem | None], None],
-    ) -> None:
-        """`post` schedules a call on the server thread. `report` receives each new result."""
-        self.fence_problem: Problem | None = None  # see Fencer.check_ready()
-        self.due_ns: int | None = None  # of the next check; None: one is running, or no session has started
-        self._fencer = fencer
-        self._worker = worker
-        self._readiness = readiness
-        self._fencer_jobs = fencer_jobs
-        self._clock = clock
-        self._report = report
-        self._background = BackgroundCheck(name, self._check, lambda result: post(lambda: self._on_checked(result)))
-        self._result: Problem | None = CHECK_PENDING  # of the background check; changes together with its alarm
-        self._info: DomainInfo | None = None
-
-    def start_session(self, info: DomainInfo, address: str) -> None:
-        """Create the fence for a new session whose primary is at `address`."""
-        self._info = info
-        self._fencer_jobs.submit(lambda: self._fencer.start_session(info, address), self._on_fence_created)
-
-    def check_if_due(self, now_ns: int) -> bool:
-        """Start a check if one is due. Return whether it was."""
-        if self.due_ns is None or now_ns < self.due_ns:
-            return False
-        self.due_ns = None
-        self._fencer_jobs.submit(self._fencer.check_ready, self._on_fence_checked)
-        self._background.start(now_ns)
-        return True
-
-    def check_soon(self) -> None:
-        """Make the next check due now, unless one is running. A fence may have aborted the last one."""
-        if self.due_ns is not None:
-            self.due_ns = self._clock()
-
-    def problem(self) -> Problem | None:
-        """Return why a failover would fail now."""
-        return self.fence_problem or self._background.hung(self._clock()) or self._result or self._worker.problem()
-
-    def close(self) -> None:
-        self._background.close()
-
-    def _on_fence_created(self, problem: Problem | None) -> None:
-        self.fence_problem = None  # that of the previous session
-        self._on_fence_checked(problem)
-        self.check_soon()
-
-    def _on_fence_checked(self, problem: Problem | None) -> None:
-        self.due_ns = self._clock() + CHECK_INTERVAL_NS
-        before, self.fence_problem = self.fence_problem, problem
-        if problem and problem != before:
-            self._report(problem)
-
-    def _on_checked(self, result: Problem | None) -> None:
-        self._result = result
-        self._report(result)
-
-    def _check(self) -> Problem | None:
-        """Test the fence and this host's resources. May hang."""
-        assert self._info is not None, "a session has started"
-        fence, host = self._fencer.test_fence(), self._readiness.problem(self._info)
-        return Problem(fence.code, f"{fence} {host}") if fence and host else fence or host
+    def _check_switchover(self, info: DomainInfo) -> SwitchoverChecked:
+        try:
+            problem = self.storage_stall() or self._worker.problem() or self._readiness.problem(info)
+        except Exception as error:  # the check changes nothing, so only the switchover fails
+            problem = problems.internal_error(error)
+            log.exception("The switchover is declined. %s", problem)
+        return SwitchoverChecked(problem)

@@ -14,14 +14,13 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha.ownership import Ownership
-from checkpointd.secondary.guest.context import ServerLink
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.machine import SecondaryState, problems, recovery
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Header
-from checkpointd.wire.server import Peer
+from checkpointd.wire.server import Peer, ReplicationServer
 
 if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
@@ -56,7 +55,7 @@ class Quarantine:
     """Owns what a failed driver has left. Runs on the server thread, and never acks, fences or promotes."""
 
     def __init__(
-        self, uuid: str, driver: GuestDriver | None, cause: Problem, link: ServerLink, records: OwnershipStore
+        self, uuid: str, driver: GuestDriver | None, cause: Problem, server: ReplicationServer, records: OwnershipStore
     ) -> None:
         """`driver`: disconnected already; None: the guest had none."""
         self.uuid = uuid
@@ -65,7 +64,7 @@ class Quarantine:
         self.name = driver.name if driver else ""
         self.may_have_replica = driver is not None  # once False, no replica of the failed driver is ever promoted
         self._driver = driver
-        self._link = link
+        self._server = server
         self._records = records
         self._phase = _Phase.STOPPING if driver else _Phase.CLOSED
         self._intact_epoch: int | None = None  # from STOPPED on
@@ -139,7 +138,7 @@ class Quarantine:
         if recovery.may_report_no_replica(self._records.load(self.uuid), peer.key.decode(), hello):
             self.may_have_replica = False
             refused = messages.Refused(hello.session, hello.term, "internal-error", self.cause.message)
-            self._link.send(peer, refused, session=hello.session, term=hello.term)
+            self._server.send(peer, refused, session=hello.session, term=hello.term)
 
     # ------------------------------------------------------------ the failed driver
 

@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
+from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.problems import context_rejected, sentence
 from checkpointd.secondary.receive.assembler import EpochAssembler
-from checkpointd.secondary.receive.budget import Budget
-from checkpointd.secondary.receive.content import Part
+from checkpointd.secondary.receive.content import CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica import NoSpaceError
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
-from checkpointd.util.jobs import JobThread, ignore_result
+from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
@@ -36,27 +35,59 @@ PREFETCH_DEPTH = 4
 _NOT_ADMITTED = (NoSpaceError, DeltaBaseError, JournalFullError, TooLargeError, DiskError, UnsupportedGuestError)
 
 
+@dataclass(frozen=True, slots=True)
+class FramePrefetched:
+    prefetcher: Prefetcher
+
+
+@dataclass(frozen=True, slots=True)
+class AdmissionDone:
+    session: int
+    part: Part
+    error: CheckpointdError | None
+
+
+@dataclass(frozen=True, slots=True)
+class PartRejected:
+    """A part was dropped, and the primary will resend it."""
+
+    problem: Problem
+
+
+@dataclass(frozen=True, slots=True)
+class PartCommitted:
+    part: Part
+    result: ev.CommitDone | ev.CommitFailed
+
+
+ReceiverEvent = FramePrefetched | AdmissionDone | PartRejected | PartCommitted
+
+
 class Prefetcher:
     """Has the replica thread prepare frames for the commit while the rest of their part is still arriving."""
 
     def __init__(
-        self, jobs: JobThread, work: Callable[[int, Any], None], next_frame: Callable[[], tuple[int, Any] | None]
+        self, session: int, assembler: EpochAssembler, worker: ReplicaWorker, jobs: JobQueue[FramePrefetched]
     ) -> None:
-        """`work` is called on the thread of `jobs` with each epoch and content that `next_frame` returns."""
+        self._session = session
+        self._assembler = assembler
+        self._worker = worker
         self._jobs = jobs
-        self._work = work
-        self._next_frame = next_frame
         self._queued = 0
 
     def fill(self) -> None:
         """Queue frames up to PREFETCH_DEPTH. Call this on the server thread after each received frame."""
-        while self._queued < PREFETCH_DEPTH and (frame := self._next_frame()):
+        while self._queued < PREFETCH_DEPTH and (frame := self._assembler.next_to_prefetch()):
             self._queued += 1
-            self._jobs.submit(partial(self._work, *frame), self._on_done)
+            self._jobs.submit(self._prefetch, *frame)
 
-    def _on_done(self, _: None) -> None:
+    def on_prefetched(self) -> None:
         self._queued -= 1
         self.fill()
+
+    def _prefetch(self, epoch: int, content: BytesLike | CompressedPages) -> FramePrefetched:
+        self._worker.prefetch(self._session, epoch, content)
+        return FramePrefetched(self)
 
 
 class BlockedPart(NamedTuple):
@@ -70,7 +101,8 @@ class BlockedPart(NamedTuple):
 class EpochReceiver:
     """Admits complete parts to the replica, and commits the epochs that the state machine has acked.
 
-    Runs on the server thread. All access to the replica is a job on the replica thread.
+    Runs on the server thread. All access to the replica is a job on the replica thread. The driver has to handle
+    a returned event before its next call.
 
     The receiver owns each complete part and releases its memory: for a pre-copy part after its admission, for a final
     part after its commit, and for any part when it is aborted or rejected.
@@ -80,25 +112,19 @@ class EpochReceiver:
         self,
         machine: SecondaryMachine,
         worker: ReplicaWorker,
-        jobs: JobThread,
-        budget: Budget,
+        jobs: JobQueue[ReceiverEvent],
+        connections: Connections,
         metrics: ReplicaMetrics,
-        *,
-        handle: Callable[[ev.SecondaryEvent], None],
-        send: Callable[[messages.FromSecondary], None],
-        alarm: Callable[[Problem], None],
     ) -> None:
-        """`jobs` is the replica thread. `handle` passes an event to the state machine. `send` goes to the primary."""
+        """`jobs`: of the replica thread."""
         self.assembler: EpochAssembler | None = None  # of the session
         self.has_pages = False  # there is a full or partial replica; set before its first part is admitted
         self._machine = machine
         self._worker = worker
         self._jobs = jobs
-        self._budget = budget
+        self._budget = worker.budget
         self._metrics = metrics
-        self._handle = handle
-        self._send = send
-        self._alarm = alarm
+        self._connections = connections
         self._prefetch: Prefetcher | None = None  # of the session
         self._discarded = 0  # the last value of assembler.discarded that the state machine has received
         self._prepared = False  # the restorer was asked to prepare a failover
@@ -119,25 +145,19 @@ class EpochReceiver:
             first_epoch=hello.first_epoch,
             urgent=lambda: self._machine.committed is not None,
         )
-        self._prefetch = Prefetcher(
-            self._jobs,
-            lambda epoch, content: self._worker.prefetch(hello.session, epoch, content),
-            self.assembler.next_to_prefetch,
-        )
+        self._prefetch = Prefetcher(hello.session, self.assembler, self._worker, self._jobs)
         self._discarded = 0
 
-    def frame(self, header: Header, payload: BytesLike) -> None:
+    def frame(self, header: Header, payload: BytesLike) -> ev.EpochAborted | None:
         """Process a frame of the current session and term. Raises FrameError."""
         if not self._machine.accepts_epochs or self.assembler is None or self._prefetch is None:
-            return
+            return None
         failpoints.point("secondary.frame")
         self._metrics.received(len(payload))
         result = self.assembler.frame(header, payload)
-        if self.assembler.discarded != self._discarded:
-            # The machine must receive this before a part of the higher epoch is acked.
+        if aborted := self.assembler.discarded != self._discarded:
             self._discarded = self.assembler.discarded
             self._release_parts()
-            self._handle(ev.EpochAborted())
             self._metrics.discarded()
         if isinstance(result, Part):
             failpoints.point("secondary.part-complete")
@@ -145,29 +165,38 @@ class EpochReceiver:
         else:
             self._reply(result)
             self._prefetch.fill()
+        return ev.EpochAborted() if aborted else None
 
-    def query(self, epoch: int, part: int) -> None:
+    def query(self, epoch: int, part: int) -> ev.OutOfSpace | None:
         """Answer the primary's QUERY with the missing frames of a part."""
         if not self._machine.accepts_epochs or self.assembler is None:
-            return
+            return None
         self._reply(self.assembler.query(epoch, part))
         session = self._machine.session.number
         if self.assembler.is_stuck and session is not None:
             used = f"{self._budget.used} of {self._budget.limit}"
-            self._handle(ev.OutOfSpace(session, f"{used} bytes of --receive-buffer have been in use for seconds"))
+            return ev.OutOfSpace(session, f"{used} bytes of --receive-buffer have been in use for seconds")
+        return None
 
-    def on_primary_alive(self) -> None:
-        """Drop the replica in favour of a blocked part, because the primary is alive and will complete its sync."""
+    def request_space(self) -> ev.OutOfSpace | None:
+        """Return the event that drops the replica in favour of a blocked part. Call this only after a message of the
+        primary, which is then alive to complete its sync. Then call retry_blocked().
+        """
         if self._blocked is None or self.waits_for_sync:
-            return
+            return None
+        session, part, error = self._blocked
+        return ev.OutOfSpace(session, str(error)) if self._awaits(session, part) else None
+
+    def retry_blocked(self) -> PartRejected | None:
+        """Admit a blocked part if the replica has been dropped for it, and otherwise reject it."""
+        if self._blocked is None or self.waits_for_sync:
+            return None
         session, part, error = self._blocked
         self._blocked = None
-        if self._awaits(session, part):
-            self._handle(ev.OutOfSpace(session, str(error)))
-        if self._awaits(session, part) and self._machine.state is SecondaryState.SYNCING:
-            self._admit(part)  # now directly into the image
-        else:
-            self._reject(session, part, error)
+        if not (self._awaits(session, part) and self._machine.state is SecondaryState.SYNCING):
+            return self._reject(session, part, error)
+        self._admit(part)  # now directly into the image
+        return None
 
     @property
     def waits_for_sync(self) -> bool:
@@ -205,23 +234,23 @@ class EpochReceiver:
             self.assembler.acked(epoch, part, final=final)
 
     def commit(self, epoch: int) -> None:
-        """Commit an acked epoch, and report the result to the state machine."""
+        """Commit an acked epoch."""
         part = self._final.pop(epoch)
         self._metrics.lag(len(self._machine.pending))
-        self._jobs.submit(lambda: self._worker.commit(part), lambda event: self._committed(part, event))
+        self._jobs.submit(self._commit, part)
 
     def commit_acked(self) -> None:
         """Commit the epochs whose Commit instruction an internal error has prevented."""
         for epoch in self._machine.pending:
             if part := self._final.pop(epoch, None):
-                self._jobs.submit(partial(self._worker.commit, part), ignore_result)
+                self._jobs.submit(self._commit, part)
 
     def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
         """Drop the replica. For the arguments, see ev.DropReplica."""
         if not keep_pages:
             self.reset()
         self._prepared = False
-        self._jobs.submit(lambda: self._worker.drop(keep_pages=keep_pages, ended=ended), ignore_result)
+        self._jobs.submit(self._worker.drop, keep_pages=keep_pages, ended=ended)
 
     def reset(self) -> None:
         """Discard everything received, because the replica was promoted or dropped, or the driver is closing."""
@@ -234,41 +263,47 @@ class EpochReceiver:
         session = self._machine.session.number
         assert session is not None, "frames belong to a session"
         self.has_pages = True  # early, because a new session may start before the job is done
+        self._jobs.submit(self._try_admission, session, part)
 
-        def admit() -> CheckpointdError | None:
-            try:
-                self._worker.admit(part)
-            except _NOT_ADMITTED as error:
-                return error
-            return None
+    def _try_admission(self, session: int, part: Part) -> AdmissionDone:
+        try:
+            self._worker.admit(part)
+        except _NOT_ADMITTED as error:
+            return AdmissionDone(session, part, error)
+        return AdmissionDone(session, part, None)
 
-        self._jobs.submit(admit, lambda error: self._admitted(session, part, error))
-
-    def _admitted(self, session: int, part: Part, error: CheckpointdError | None) -> None:
-        awaited = self._awaits(session, part)
-        if error is not None and awaited and self._may_wait(part, error):
-            self._blocked = BlockedPart(session, part, error)
-        elif isinstance(error, DiskError) and awaited:
-            part.memory.release()
-            self._handle(ev.ReplicaDamaged(Problem("disk-write-failed", str(error))))
-        elif isinstance(error, UnsupportedGuestError) and awaited:
-            part.memory.release()
-            # The request for a resync makes the primary unblock its output. Its next session is refused.
-            self._handle(ev.ReplicaDamaged(context_rejected(str(error))))
-        elif error is not None:
-            self._reject(session, part, error)
-        elif not awaited:
+    def on_admission_done(self, event: AdmissionDone) -> ev.PartComplete | ev.ReplicaDamaged | PartRejected | None:
+        session, part, error = event.session, event.part, event.error
+        if error is not None:
+            return self._on_not_admitted(session, part, error)
+        if not self._awaits(session, part):
             # The primary has aborted the epoch. A commit would mix it with parts of the next one.
             part.memory.release()
+            return None
+        if part.final:
+            # A duplicate: the state machine deferred the part during a fence, and the session was then suspended.
+            if before := self._final.pop(part.epoch, None):
+                before.memory.release()
+            self._final[part.epoch] = part
         else:
-            if part.final:
-                # A duplicate: the state machine deferred the part during a fence, and the session was then suspended.
-                if before := self._final.pop(part.epoch, None):
-                    before.memory.release()
-                self._final[part.epoch] = part
-            else:
-                part.memory.release()
-            self._handle(ev.PartComplete(session, part.epoch, part.number, part.final))
+            part.memory.release()
+        return ev.PartComplete(session, part.epoch, part.number, part.final)
+
+    def _on_not_admitted(
+        self, session: int, part: Part, error: CheckpointdError
+    ) -> ev.ReplicaDamaged | PartRejected | None:
+        awaited = self._awaits(session, part)
+        if awaited and self._may_wait(part, error):
+            self._blocked = BlockedPart(session, part, error)
+            return None
+        if awaited and isinstance(error, DiskError):
+            part.memory.release()
+            return ev.ReplicaDamaged(Problem("disk-write-failed", str(error)))
+        if awaited and isinstance(error, UnsupportedGuestError):
+            part.memory.release()
+            # The request for a resync makes the primary unblock its output. Its next session is refused.
+            return ev.ReplicaDamaged(context_rejected(str(error)))
+        return self._reject(session, part, error)
 
     def _may_wait(self, part: Part, error: CheckpointdError) -> bool:
         """Return whether this part will fit after a disk sync, or once the replica is dropped."""
@@ -285,43 +320,44 @@ class EpochReceiver:
         assembler = self.assembler if session == self._machine.session.number else None
         return assembler if assembler and assembler.current == (part.epoch, part.number) else None
 
-    def _reject(self, session: int, part: Part, error: CheckpointdError) -> None:
+    def _reject(self, session: int, part: Part, error: CheckpointdError) -> PartRejected:
         """Drop a part that cannot be admitted. The primary receives no ack, sends QUERY, and resends the part."""
         part.memory.release()
         if assembler := self._assembler_of(session, part):
             assembler.restart_part()
         if not isinstance(error, DeltaBaseError):
-            self._alarm(
-                Problem(
-                    "part-rejected",
-                    f"A part of epoch {part.epoch} was rejected, and the primary will resend it. {error}",
-                )
-            )
-            return
+            text = f"A part of epoch {part.epoch} was rejected, and the primary will resend it. {error}"
+            return PartRejected(Problem("part-rejected", text))
         # The part has to be resent uncompressed. The replica may be corrupt, which the audit would detect.
         text = (
             f"Cannot decompress epoch {part.epoch}: {sentence(error)} Requesting it again. If this recurs, report it "
             "as a bug, with the output of `checkpointd diagnose`."
         )
-        self._alarm(Problem("delta-base-mismatch", text))
         self._metrics.delta_rejected()
         if self._awaits(session, part):
             self._reply(messages.Missing(part.epoch, part.number, messages.EVERYTHING))
+        return PartRejected(Problem("delta-base-mismatch", text))
 
-    def _committed(self, part: Part, event: ev.CommitDone | ev.CommitFailed) -> None:
-        part.memory.release()
-        if isinstance(event, ev.CommitDone):
-            self._metrics.committed(event.commit_ns)
-            self._metrics.audited(event.audited, len(event.mismatches))
-        self._handle(event)
+    def _commit(self, part: Part) -> PartCommitted:
+        return PartCommitted(part, self._worker.commit(part))
+
+    def on_committed(self, event: PartCommitted) -> ev.CommitDone | ev.CommitFailed:
+        event.part.memory.release()
+        if isinstance(result := event.result, ev.CommitDone):
+            self._metrics.committed(result.commit_ns)
+            self._metrics.audited(result.audited, len(result.mismatches))
+        return result
+
+    def after_commit(self) -> None:
+        """Call this once the state machine has the result of a commit. The first one prepares a failover."""
         self._metrics.lag(len(self._machine.pending))
         if not self._prepared and self._machine.state is SecondaryState.STANDBY:
             self._prepared = True
-            self._jobs.submit(self._worker.prepare, ignore_result)
+            self._jobs.submit(self._worker.prepare)
 
     def _reply(self, message: messages.Missing | messages.Ack | None) -> None:
         if message is not None:
-            self._send(message)
+            self._connections.send(message)
 
     # ------------------------------------------------------------ memory
 

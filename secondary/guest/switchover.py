@@ -1,26 +1,20 @@
-"""Answers a primary's SWITCHOVER_REQUEST and HANDOVER for one guest. Runs on the server thread."""
+"""Answers a primary's HANDOVER for one guest. Runs on the server thread."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.ha.ownership import Ownership
-from checkpointd.secondary.guest.context import ServerLink
-from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover, problems
+from checkpointd.secondary.machine import SecondaryMachine, handover
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Header
-from checkpointd.wire.server import Peer
+from checkpointd.wire.server import Peer, ReplicationServer
 
 if TYPE_CHECKING:
     from checkpointd.ha.store import OwnershipStore
-
-log = logging.getLogger(__name__)
 
 
 def reply_from_record(
@@ -41,33 +35,10 @@ def reply_from_record(
 class SwitchoverResponder:
     """Replies on the connection of the request, because a restarted secondary has no session."""
 
-    def __init__(self, name: str, machine: SecondaryMachine, link: ServerLink) -> None:
-        """`name`: of the thread for the readiness check."""
+    def __init__(self, machine: SecondaryMachine, server: ReplicationServer) -> None:
         self._machine = machine
-        self._link = link
-        self._check = BackgroundCall(name)
+        self._server = server
         self._waiting: tuple[Peer, Header] | None = None  # the last HANDOVER, while its outcome is pending
-
-    def check_ready(
-        self, check: Callable[[], Problem | None], send: Callable[[messages.SwitchoverReply], None]
-    ) -> None:
-        """Run `check`, which may hang, and then `send` the reply. A request that is repeated meanwhile is ignored."""
-
-        def run() -> None:
-            try:
-                problem = check()
-            except Exception as error:  # the check changes nothing, so only the switchover fails
-                problem = problems.internal_error(error)
-                log.exception("The switchover is declined. %s", problem)
-            self._link.post(lambda: send(messages.SwitchoverReply(problem or self._state_problem())))
-
-        self._check.start(run)
-
-    def _state_problem(self) -> Problem | None:
-        machine = self._machine
-        if machine.state is SecondaryState.STANDBY and machine.accepts_epochs:
-            return None
-        return machine.reason or problems.HANDOVER_WITHOUT_REPLICA
 
     def on_handover(self, peer: Peer, header: Header) -> bool:
         """Reply to a HANDOVER, now and at each report(). Return False if the ownership record has to decide."""
@@ -86,5 +57,5 @@ class SwitchoverResponder:
             return False
         if reply.outcome is messages.HandoverOutcome.RUNNING:
             failpoints.point("secondary.before-handover-reply")
-        self._link.send(peer, reply, session=header.session, term=header.term)
+        self._server.send(peer, reply, session=header.session, term=header.term)
         return True

@@ -113,6 +113,11 @@ class ReplicaWorker:
         """Whether replicas are kept in memory, not on disk."""
         return self._replica_dir is None
 
+    @property
+    def has_image_file(self) -> bool:
+        """Whether this process or an earlier one has created an image file."""
+        return self._replica_dir is not None and ImageFiles(self._replica_dir, self._uuid).image.exists()
+
     def unverified(self, info: DomainInfo) -> list[str]:
         """List the requirements of a failover that cannot be tested in advance."""
         return self._restorer.unverified(info)

@@ -2,37 +2,52 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Protocol
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.native import Bitmap
-from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Digester, Header, Kind, seal
-from checkpointd.wire.server import SendResult
+from checkpointd.native import Bitmap, DigestKey
+from checkpointd.util.jobs import JobQueue
+from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Header, Kind, seal
+from checkpointd.wire.messages import Hello
+from checkpointd.wire.server import Peer, ReplicationServer, SendResult
 
 # 64 MiB of pages, a multiple of 64. A primary waits 30 s for each frame, and after a restart of the secondary all
 # primaries request digests at the same time, of images that must first be read from disk.
 PAGES_PER_FRAME = 16384
 
 
+class DigestSource(Protocol):
+    def digests(self, first: int, count: int) -> bytes:
+        """Return the digests of `count` pages from pfn `first`. They end at the last populated page, because a small
+        guest may have a million pfns.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class DigestsComputed:
+    """The content of the next frame of `sender`."""
+
+    sender: DigestSender
+    digests: bytes
+
+
 class DigestSender:
     """Sends the digests of all pages. Each frame is computed once the previous one is queued, which bounds memory."""
 
     def __init__(
-        self,
-        session: int,
-        term: int,
-        nr_pfns: int,
-        key: Digester,
-        make: DigestSource,
-        send: Callable[[Header, bytes], SendResult],
+        self, hello: Hello, source: DigestSource, jobs: JobQueue[DigestsComputed], server: ReplicationServer, peer: Peer
     ) -> None:
-        self._session = session
-        self._term = term
-        self._nr_pfns = nr_pfns
-        self._key = key
-        self._make = make
-        self._send = send
+        """`jobs`: of the thread that may access `source`. `peer`: the bulk connection of the request."""
+        self._session = hello.session
+        self._term = hello.term
+        self._nr_pfns = hello.info.nr_pfns
+        self._key = DigestKey(hello.digest_seed)
+        self._source = source
+        self._jobs = jobs
+        self._server = server
+        self._peer = peer
         self._first = 0  # first pfn of the current frame
         self._waiting: tuple[Header, bytes] | None = None  # a frame that found the send queue full
         self._done = False  # everything is sent, or the request is obsolete
@@ -47,10 +62,11 @@ class DigestSender:
             self._offer(*self._waiting)
 
     def _next(self) -> None:
-        count = min(PAGES_PER_FRAME, self._nr_pfns - self._first)
-        self._make(self._first, count, self._made)
+        first, count = self._first, min(PAGES_PER_FRAME, self._nr_pfns - self._first)
+        self._jobs.submit(lambda: DigestsComputed(self, self._source.digests(first, count)))
 
-    def _made(self, digests: bytes) -> None:
+    def on_computed(self, digests: bytes) -> None:
+        """Send the next frame."""
         if self._done:
             return
         payload = self._first.to_bytes(8, "little") + digests
@@ -62,7 +78,7 @@ class DigestSender:
 
     def _offer(self, header: Header, payload: bytes) -> None:
         self._waiting = None
-        match self._send(header, payload):
+        match self._server.send_bulk(self._peer, header, payload):
             case SendResult.FULL:
                 self._waiting = (header, payload)
             case SendResult.DISCONNECTED:
@@ -72,14 +88,6 @@ class DigestSender:
                 if not self._done:
                     self._first += PAGES_PER_FRAME
                     self._next()
-
-
-class DigestSource(Protocol):
-    def __call__(self, first: int, count: int, then: Callable[[bytes], None], /) -> None:
-        """Call `then` on the server thread with the digests of `count` pages from pfn `first`. They end at the last
-        populated page, because a small guest may have a million pfns.
-        """
-        ...
 
 
 class PageDigester(Protocol):

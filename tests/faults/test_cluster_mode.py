@@ -197,12 +197,13 @@ def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cl
         "from checkpointd.secondary.guest import driver, quarantine\n"
         "os.environ.pop('CHECKPOINTD_STRICT', None)\n"
         "quarantine.LAST_DELAY_NS = 1\n"
-        "handle, left = driver.GuestDriver.handle, ['CommitDone', 'ClaimStored', 'RecordLoaded', 'GuestStarted']\n"
+        "handle = driver.GuestDriver._run_machine\n"
+        "left = ['CommitDone', 'ClaimStored', 'RecordLoaded', 'GuestStarted']\n"
         "def failing(self, event):\n"
         "    if type(event).__name__ in left[:1]:\n"
         "        raise KeyError(left.pop(0))\n"
         "    handle(self, event)\n"
-        "driver.GuestDriver.handle = failing\n"
+        "driver.GuestDriver._run_machine = failing\n"
     )
     beta.run_secondary()
     guest = alpha.boot()

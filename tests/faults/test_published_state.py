@@ -141,7 +141,7 @@ def test_driver_that_hangs_in_a_transition_is_not_ready(
 def test_ages_grow_while_the_secondary_publishes_nothing(pair: Pair) -> None:
     guest, secondary, _ = pair.protected()
     secondary.wait(guest, "standby")
-    snapshot = secondary.service._snapshots[guest.info.uuid]
+    snapshot = secondary.service._guests._snapshots[guest.info.uuid]
     snapshot = replace(snapshot, status=replace(snapshot.status, epoch_age_ns=1, last_heartbeat_age_ns=2))
     later = snapshot.read(snapshot.published_ns + 5 * MS, 0).status
     assert (later.epoch_age_ns, later.last_heartbeat_age_ns) == (5 * MS + 1, 5 * MS + 2)

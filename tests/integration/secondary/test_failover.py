@@ -19,6 +19,7 @@ from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
+from checkpointd.secondary.guest.event_queue import ForceFailover
 from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, boot_id
@@ -104,7 +105,7 @@ def test_frames_received_during_fence_are_released(lab: SecondaryLab, complete: 
     used = lab.secondary.service._budget
     until(lambda: used.used, "the frames")
     if complete:
-        until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.deferred, "the part")
+        until(lambda: lab.secondary.service._guests.drivers[INFO.uuid].machine.deferred, "the part")
     proceed.set()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     until(lambda: used.used == 0, "memory given back")
@@ -131,7 +132,7 @@ def test_lost_primary_stays_unreachable_after_a_late_tick(lab: SecondaryLab) -> 
     lab.engine().protect().close()
     lab.secondary.expire(SecondaryState.FAILED)
     service, found = lab.secondary.service, queue.SimpleQueue[tuple[bool, bool]]()
-    (driver,) = service._drivers.values()
+    (driver,) = service._guests.drivers.values()
 
     def late_tick() -> None:
         assert driver._liveness.detector
@@ -160,7 +161,9 @@ def test_stop_just_after_host_loss_completes_failover(
     if in_probe:
         lab.secondary.expire_until(probing.is_set, "the probe")
     lab.secondary.service.stop()
-    lab.secondary.expire_until(lambda: probing.is_set() or not lab.secondary.service._drivers, "the probe, or the exit")
+    lab.secondary.expire_until(
+        lambda: probing.is_set() or not lab.secondary.service._guests.drivers, "the probe, or the exit"
+    )
     proceed.set()
     lab.secondary._thread.join(LIMIT_S)
     assert lab.secondary.hypervisor.started, "the guest runs nowhere"
@@ -192,7 +195,7 @@ def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pyte
 
         (until if watched else lab.secondary.expire_until)(noted, "the failover record")
         lab.engine(session=8)
-        until(lambda: lab.secondary.service._drivers[INFO.uuid].machine.deferred, "the new engine's Hello")
+        until(lambda: lab.secondary.service._guests.drivers[INFO.uuid].machine.deferred, "the new engine's Hello")
         proceed.set()
         until(lambda: lab.secondary.domain()["state"] != SecondaryState.FENCING, "the end of the fence")
     assert "fence" not in lab.secondary.fence.calls
@@ -302,7 +305,7 @@ def test_fence_check_runs_at_session_start_and_each_minute(lab: SecondaryLab, tm
     engine.protect()
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: "no route to its IPMI" in str(lab.secondary.service.not_ready()), "that it is not ready")
-    failover_monitor = lab.secondary.service._drivers[INFO.uuid]._monitor
+    failover_monitor = lab.secondary.service._guests.drivers[INFO.uuid]._monitor
     until(
         lambda: (failover_monitor.due_ns or 0) > lab.secondary.clock() + monitor.CHECK_INTERVAL_NS // 2,
         "the next check in a minute",
@@ -474,7 +477,7 @@ def test_suspect_replica_is_reported_and_waits_for_override(
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
     lab.secondary.expire(SecondaryState.FAILED)
-    machine = lab.secondary.service._drivers[INFO.uuid].machine
+    machine = lab.secondary.service._guests.drivers[INFO.uuid].machine
     lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the planted bug
     until(lambda: machine.suspect, "the violation")
     lab.secondary.fence.result = FenceResult(True, "it is off")
@@ -493,8 +496,8 @@ def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypa
     service = lab.secondary.service
 
     def confirm_and_err() -> None:
-        service.failover(INFO.uuid)
-        service._drivers[INFO.uuid].machine.pending.append(9)
+        service._execute(ForceFailover(INFO.uuid, lab.secondary.clock()))
+        service._guests.drivers[INFO.uuid].machine.pending.append(9)
 
     service._server.post(confirm_and_err)
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")

@@ -21,7 +21,7 @@ from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.util.errors import OwnershipError
+from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.internal_errors import bug, fail_at_instruction, recover_quickly
@@ -41,7 +41,7 @@ class Guest:
     def __init__(self, lab: SecondaryLab) -> None:
         self.lab, self.secondary, self.service = lab, lab.secondary, lab.secondary.service
         self.engine = self.protect(7, 1)
-        self.driver = self.service._drivers[INFO.uuid]
+        self.driver = self.service._guests.drivers[INFO.uuid]
 
     def protect(self, session: int, epoch: int) -> ScriptedEngine:
         engine = self.lab.engine(session, info=GUEST, first_epoch=epoch)
@@ -67,7 +67,7 @@ class Guest:
 
     def end_quarantine(self) -> None:
         assert self.secondary.wait_state(SecondaryState.QUARANTINED)["not_ready"]
-        self.service._backoffs[INFO.uuid].due_ns = 0
+        self.service._guests._backoffs[INFO.uuid].due_ns = 0
         until(lambda: self.secondary.domain()["state"] != "quarantined", "a new driver")
 
     def force(self) -> None:
@@ -111,8 +111,8 @@ def guest(lab: SecondaryLab) -> Iterator[Guest]:
 @pytest.mark.parametrize(
     "path",
     [
-        *("owns", "on_control", "tick", "machine.handle", "_colo.follow", "_receiver._committed"),
-        *("_receiver.assembler.frame", "_receiver._admitted", "_receiver.commit"),
+        *("owns", "on_control", "tick", "machine.handle", "_colo.follow", "_receiver.on_committed"),
+        *("_receiver.assembler.frame", "_receiver.on_admission_done", "_receiver.commit"),
         *("_worker.admit", "_worker.commit", "_worker.disks.commit", "_worker.disks.sync"),
     ],
 )
@@ -167,7 +167,7 @@ def test_kept_replica_counts_against_the_memory_of_the_host(guest: Guest) -> Non
 
 def test_error_with_hung_job_releases_primary_at_once(guest: Guest) -> None:
     storage = threading.Event()
-    guest.driver._disk_jobs.submit(lambda: storage.wait(10 * LIMIT_S), bug)
+    guest.driver._disk_jobs._thread.submit(storage.wait, 10 * LIMIT_S)
     guest.plant("tick")
     try:
         guest.engine.wait(m.Refused)
@@ -214,8 +214,8 @@ def test_jobs_behind_a_failed_job_are_skipped(guest: Guest) -> None:
     ran: list[bool] = []
 
     def submit() -> None:
-        guest.driver._replica_jobs.submit(bug, bug)
-        guest.driver._replica_jobs.submit(lambda: ran.append(True), bug)
+        guest.driver._replica_jobs.submit(bug)
+        guest.driver._replica_jobs.submit(ran.append, True)
 
     guest.service._server.post(submit)
     guest.end_quarantine()
@@ -259,7 +259,7 @@ def test_fenced_primary_gets_no_reply_that_releases_its_output(
     fail_at_instruction(monkeypatch, step, executed=False)
     guest.engine.close()
     guest.secondary.expire(SecondaryState.QUARANTINED)
-    quarantine = guest.service._quarantined[INFO.uuid]
+    quarantine = guest.service._guests.quarantined[INFO.uuid]
     until(lambda: quarantine._phase.name != "STOPPING", "the end of the jobs")
     handled: list[None] = []
     on_control = quarantine.on_control
@@ -309,11 +309,13 @@ def test_error_in_status_or_metrics_keeps_the_replica(guest: Guest, path: str, r
     guest.assert_started_once_from_epoch_2()
 
 
-def test_error_in_command_fails_that_command(guest: Guest) -> None:
-    guest.plant("force_failover")
-    with pytest.raises(KeyError):
-        guest.service.commands()["failover"](guest=INFO.uuid)
-    assert guest.secondary.domain()["state"] == "standby"
+def test_error_in_command_fails_that_command_and_protection_returns(guest: Guest) -> None:
+    guest.plant("on_command")
+    with pytest.raises(DaemonError, match="planted"):
+        guest.service.failover(INFO.uuid)
+    guest.engine.wait(m.Refused)
+    guest.end_quarantine()
+    guest.protect(9, 3)
 
 
 @pytest.mark.parametrize("method", ["__init__", "scan_disks", None])

@@ -366,7 +366,7 @@ def test_acked_write_reaches_storage_without_checkpoint_or_failover(pair: Pair) 
 def test_acked_write_reaches_storage_when_periodic_syncs_end(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
-    driver = pair.secondary.service._drivers[INFO.uuid]
+    driver = pair.secondary.service._guests.drivers[INFO.uuid]
     monkeypatch.setattr(driver._flusher, "tick", lambda _: None)
     pair.ack_output()
     if then == "quarantine":

@@ -14,7 +14,7 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
-from checkpointd.secondary import service
+from checkpointd.secondary import guests
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.receive.content import Part
@@ -109,8 +109,8 @@ def test_hello_ack_part_being_admitted_reports_image(lab: SecondaryLab) -> None:
     engine = lab.engine()
     engine.wait(m.HelloAck)
     proceed = threading.Event()
-    driver = lab.secondary.service._drivers[INFO.uuid]
-    driver._replica_jobs.submit(lambda: proceed.wait(LIMIT_S), lambda _: None)
+    driver = lab.secondary.service._guests.drivers[INFO.uuid]
+    driver._replica_jobs._thread.submit(proceed.wait, LIMIT_S)
     engine.send(engine.frames(1, {1: 5}, final=False))
     until(lambda: driver._receiver.assembler and driver._receiver.assembler.current == (1, 0), "the part")
     until(lambda: driver._receiver.has_pages, "its end")
@@ -148,7 +148,7 @@ def test_digests_are_sent_only_on_requesting_connection(lab: SecondaryLab) -> No
     lab.engine().protect()
     again = lab.engine(session=8)
     again.wait(m.HelloAck)
-    driver = lab.secondary.service._drivers[INFO.uuid]
+    driver = lab.secondary.service._guests.drivers[INFO.uuid]
     digests, proceed, asked = driver._worker.digests, threading.Event(), threading.Event()
 
     def slowly(first: int, count: int) -> bytes:
@@ -248,7 +248,7 @@ def test_lost_frames_are_requested(lab: SecondaryLab) -> None:
 def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
     """If it were acked, it would be committed after parts of the next epoch had touched the replica."""
     engine = lab.engine().protect()
-    worker = lab.secondary.service._drivers[INFO.uuid]._worker
+    worker = lab.secondary.service._guests.drivers[INFO.uuid]._worker
     admit, proceed, waiting = worker.admit, threading.Event(), threading.Event()
 
     def slowly(part: Part) -> None:
@@ -260,7 +260,7 @@ def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
     engine.send(engine.frames(2, {1: 5}))
     assert waiting.wait(LIMIT_S)
     engine.send(engine.frames(3, {3: 6}, final=False))
-    until(lambda: lab.secondary.service._drivers[INFO.uuid]._receiver._discarded, "epoch 2 aborted")
+    until(lambda: lab.secondary.service._guests.drivers[INFO.uuid]._receiver._discarded, "epoch 2 aborted")
     proceed.set()
     until(lambda: m.Ack(3, 0, final=False) in list(engine.got), "ack of epoch 3")
     assert m.Ack(2, 0, final=True) not in engine.got
@@ -331,7 +331,9 @@ def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, m
     engine.close()
     proceed.set()
     handled = threading.Event()
-    lab.secondary.service._drivers[INFO.uuid]._replica_jobs.submit(lambda: None, lambda _: handled.set())
+    lab.secondary.service._guests.drivers[INFO.uuid]._replica_jobs.submit(
+        lab.secondary.service._server.post, handled.set
+    )
     assert handled.wait(LIMIT_S), "the part must be rejected before the heartbeat timeout"
     lab.secondary.expire_until(
         lambda: lab.secondary.domain()["state"] in (SecondaryState.ACTIVE, SecondaryState.SYNCING),
@@ -375,14 +377,14 @@ def test_replicas_exceeding_memory_are_refused_but_old_guest_by_term(lab: Second
 
 
 def test_guest_limit_closes_obsolete_drivers(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "MAX_DOMAINS", 2)
+    monkeypatch.setattr(guests, "MAX_DOMAINS", 2)
     for number in range(4):
         info = replace(INFO, uuid=f"{number}{INFO.uuid[1:]}")
         guest = lab.engine(session=10 + number, info=info).protect()
         assert guest.control.send(m.End(EndReason.POWEROFF))
         guest.wait(m.Invalidated)
         guest.close()
-        driver = lab.secondary.service._drivers[info.uuid]
+        driver = lab.secondary.service._guests.drivers[info.uuid]
         lab.secondary.expire_until(lambda: driver.is_obsolete, "the timeout")  # noqa: B023 - called at once
     assert len(lab.secondary.service.status().domains) <= 2
 
@@ -456,7 +458,7 @@ def test_restorer_problem_is_not_ready_but_acks_continue(lab: SecondaryLab, monk
     engine = lab.engine().protect()
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
-    worker = lab.secondary.service._drivers[INFO.uuid]._worker
+    worker = lab.secondary.service._guests.drivers[INFO.uuid]._worker
     monkeypatch.setattr(worker, "problem", lambda: Problem("warm-failed", "xl has taken in no epoch in 2 tries"))
     lab.secondary.settle()
     assert lab.secondary.service.not_ready() == [f"g ({INFO.uuid}): standby: xl has taken in no epoch in 2 tries"]
@@ -472,6 +474,6 @@ def test_hello_with_page_at_high_frame_is_refused(lab: SecondaryLab) -> None:
 
 def test_replica_of_sparse_guest_is_bounded_by_its_memory_limit(lab: SecondaryLab) -> None:
     lab.engine(info=replace(INFO, nr_pfns=1_044_480, config={**INFO.config, "max_pages": 40_960})).protect()
-    replica = lab.secondary.service._drivers[INFO.uuid]._worker._replica
+    replica = lab.secondary.service._guests.drivers[INFO.uuid]._worker._replica
     assert replica is not None
     assert replica.max_pages == 40_960

@@ -241,11 +241,11 @@ class Backup:
     """A client of `disk quiesce`."""
 
     def __init__(self, lab: SecondaryLab, timeout_ns: int = quiesce.MAX_TIMEOUT_NS) -> None:
-        self._orders = lab.secondary.service.disk_commands()
-        self.quiesced = self._orders["quiesce"](INFO.uuid, timeout_ns)
+        self._orders = lab.secondary.service.commands()
+        self.quiesced = self._orders["quiesce"](INFO.uuid, timeout_ns=timeout_ns)
 
     def unquiesce(self) -> None:
-        self._orders["unquiesce"](INFO.uuid, self.quiesced["token"])
+        self._orders["unquiesce"](INFO.uuid, token=self.quiesced["token"])
 
 
 def test_quiesce_epochs_continue_and_the_volume_is_unchanged(lab: SecondaryLab, volume: Path) -> None:

@@ -293,7 +293,7 @@ class Secondary:
         return self.service.ports
 
     def driver(self, guest: Guest) -> GuestDriver:
-        return self.service._drivers[guest.info.uuid]
+        return self.service._guests.drivers[guest.info.uuid]
 
     def acks(self, guest: Guest) -> Acks:
         return Acks(self.driver(guest))
@@ -309,7 +309,7 @@ class Secondary:
 
     def expire(self, guest: Guest, *states: str) -> ReplicaStatus:
         """Expire the heartbeat timeout of this guest, and of no other. Then continue as wait()."""
-        others = [driver._liveness for uuid, driver in self.service._drivers.items() if uuid != guest.info.uuid]
+        others = [driver._liveness for uuid, driver in self.service._guests.drivers.items() if uuid != guest.info.uuid]
         seen: list[ReplicaStatus] = []
 
         def reached() -> bool:
@@ -374,7 +374,7 @@ class Secondary:
 
     def stop_without_waiting(self) -> None:
         """Make stop() act like SIGKILL: wait for neither a primary nor a pending failover."""
-        for driver in self.service._drivers.values():
+        for driver in self.service._guests.drivers.values():
             driver.may_exit = lambda *, may_request: True  # type: ignore[method-assign]
 
     def stop(self) -> None:

@@ -56,11 +56,17 @@ class SecondaryObserver:
 
     def _drain(self) -> bool:
         """Wait for the present jobs and their results. Return whether no job was submitted meanwhile."""
-        drivers = list(self._service._drivers.values())
+        drivers = list(self._service._guests.drivers.values())
         threads = [
             jobs._thread
             for driver in drivers
-            for jobs in (driver._replica_jobs, driver._fencer_jobs, driver._disk_jobs, driver._colo._jobs)
+            for jobs in (
+                driver._replica_jobs,
+                driver._fencer_jobs,
+                driver._record_jobs,
+                driver._disk_jobs,
+                driver._colo._jobs,
+            )
         ]
         with ExitStack() as stack:
             submits = [stack.enter_context(patch.object(each, "submit", wraps=each.submit)) for each in threads]
@@ -68,8 +74,8 @@ class SecondaryObserver:
             for submit in submits:
                 submit(lambda: None).result(TIMEOUT)
             for driver in drivers:
-                driver._monitor._background._call.wait(TIMEOUT)
-                self._between_events(partial(self._service._publish, driver.uuid))
+                driver._monitor._host_check.wait(TIMEOUT)
+                self._between_events(partial(self._service._guests.publish, driver.uuid))
             return all(submit.call_count == 1 for submit in submits)
 
     def _between_events(self, call: Callable[[], object]) -> None:

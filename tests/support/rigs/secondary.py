@@ -221,7 +221,9 @@ class SecondaryRig:
 
         def live_ages() -> list[int]:
             drivers = [
-                each for each in self.service._drivers.copy().values() if self._is_open(each.machine.session.number)
+                each
+                for each in self.service._guests.drivers.copy().values()
+                if self._is_open(each.machine.session.number)
             ]
             return [each._liveness.message_age_ns or 0 for each in drivers]
 

@@ -25,7 +25,7 @@ from checkpointd.ha.ownership import Copy, Lineage, Ownership, PeerAddress
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
-from checkpointd.secondary.guest import claims
+from checkpointd.secondary.guest.fencer import store_claim
 from checkpointd.secondary.machine import ClusterMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
@@ -346,5 +346,5 @@ class ClusterSecondary(secondary.Secondary):
             super().execute(step)
 
     def _store_claim(self, step: ev.StoreClaim) -> ev.SecondaryEvent:
-        problem = claims.store_claim(self.host.store, UUID, step, lambda: None)
+        problem = store_claim(self.host.store, UUID, step)
         return ev.ClaimFailed(step.term, str(problem), self.loop.now) if problem else ev.ClaimStored(step.term)

@@ -16,7 +16,6 @@ from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.primary.machine.policy import PrimaryPolicy
-from checkpointd.secondary.guest.context import ServerLink
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -26,7 +25,7 @@ from checkpointd.util.clock import Clock
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import Header, Kind
-from checkpointd.wire.server import Peer
+from checkpointd.wire.server import Peer, ReplicationServer
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.event_loop import SECOND, Thread
 from tests.support.simulation.fence import SWITCHING, PowerSwitch
@@ -247,7 +246,7 @@ class PairSecondary(secondary.Secondary):
         self._worker = ReplicaWorker(
             absent, absent, self.failover_log, UUID, absent, absent, replica_dir=None, exporter=None, clock=clock
         )
-        self._switchover = SwitchoverResponder("switchover", self.machine, cast("ServerLink", self))
+        self._switchover = SwitchoverResponder(self.machine, cast("ReplicationServer", self))
 
     @property
     def needs_override(self) -> bool:

@@ -14,7 +14,6 @@ from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
-from checkpointd.secondary.guest.context import ServerLink
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
@@ -23,7 +22,7 @@ from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
-from checkpointd.wire.server import Peer
+from checkpointd.wire.server import Peer, ReplicationServer
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
 from tests.support.simulation.host import NAME, UUID, Host
 from tests.support.simulation.oracles import Data
@@ -48,7 +47,7 @@ class Secondary(Process):
         self.host, self.machine = host, machine
         self.clients: dict[bytes, Callable[[Peer, int, object], None]] = {}  # how to reply, by route
         self.acked: Data | None = None  # the last epoch that was acknowledged, until it is dropped or started
-        self.connections = Connections(machine, cast("ServerLink", self))
+        self.connections = Connections(machine, cast("ReplicationServer", self))
         self.failover_log = FailoverLog(host.store)
         self.detector: FailureDetector | None = None  # None before the first session
         self.replica_thread, self.fencer_thread = Thread(self), Thread(self)
@@ -75,7 +74,7 @@ class Secondary(Process):
         )
 
     def send(self, peer: Peer, message: object, *, session: int, term: int) -> None:
-        """The part of ServerLink that the product's classes use here."""
+        """The part of ReplicationServer that the product's classes use here."""
         self.clients[peer.route](peer, session, message)
 
     def receive(self, peer: Peer, session: int, term: int, message: object) -> None:

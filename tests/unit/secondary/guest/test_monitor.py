@@ -1,4 +1,4 @@
-"""BackgroundCheck never runs twice concurrently, and reports a check that hangs."""
+"""FailoverMonitor never runs a check twice concurrently, and reports one that hangs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, BackgroundCheck, FailoverMonitor
+from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, FailoverMonitor, HostChecked
 from checkpointd.util.problem import Problem
 from tests.support.processes import until
 
@@ -24,17 +24,26 @@ class Host:
         self.responsive.set()
         self.result: Problem | None = None
         self.checks = 0
-        self.reported: list[Problem | None] = []
-        self.background = BackgroundCheck("monitor", self._check, self.reported.append)
+        self.now_ns = 0
+        self.events: list[HostChecked] = []
+        host, fencer = Mock(clock=lambda: self.now_ns), Mock(test_fence=lambda: None)
+        host.readiness.problem = lambda info: self.check()
+        worker = Mock(problem=lambda: None)
+        self.monitor = FailoverMonitor("uuid", host, fencer, worker, Mock(), Mock(put=self.events.append))
 
-    def _check(self) -> Problem | None:
+    def check(self) -> Problem | None:
         self.checks += 1
         assert self.responsive.wait(LIMIT)
         return self.result
 
-    def run_check(self) -> None:
-        self.background.start(0)
-        self.background.close()
+    def start_check(self) -> None:
+        self.monitor.due_ns = 0
+        self.monitor.check_if_due(Mock(), self.now_ns)
+
+    def run_check(self) -> HostChecked:
+        self.start_check()
+        self.monitor.close()
+        return self.events.pop()
 
 
 @pytest.fixture
@@ -42,44 +51,38 @@ def host() -> Iterator[Host]:
     host = Host()
     yield host
     host.responsive.set()
-    host.background.close()
+    host.monitor.close()
 
 
 def test_check_same_result_is_reported_once(host: Host) -> None:
-    for host.result in (None, MISSING, MISSING, None):
-        host.run_check()
-    assert host.reported == [None, MISSING, None]
+    for host.result, reported in ((None, True), (MISSING, True), (MISSING, False), (None, True)):
+        assert host.monitor.on_host_checked(host.run_check()) == reported
 
 
 def test_check_hung_is_reported_and_not_started_again(host: Host) -> None:
-    host.run_check()
+    host.monitor.on_host_checked(host.run_check())
     host.responsive.clear()
-    host.background.start(0)
+    host.start_check()
     until(lambda: host.checks == 2, "the check")
-    host.background.start(CHECK_HUNG_NS)
-    assert host.background.hung(CHECK_HUNG_NS) is None
-    assert "has hung for 120 s" in str(host.background.hung(120_000_000_000))
+    host.now_ns = CHECK_HUNG_NS
+    host.start_check()
+    assert host.monitor.problem() is None
+    host.now_ns = 120_000_000_000
+    assert "has hung for 120 s" in str(host.monitor.problem())
     host.responsive.set()
-    host.background.close()
-    assert host.background.hung(120_000_000_000) is None
+    host.monitor.close()
+    assert host.monitor.problem() is None
     assert host.checks == 2
 
 
 def test_check_exception_becomes_a_problem(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host.background, "_check", lambda: 1 // 0)
-    host.run_check()
-    assert "ZeroDivisionError" in str(host.reported)
+    monkeypatch.setattr(host, "check", lambda: 1 // 0)
+    assert "ZeroDivisionError" in str(host.run_check().problem)
 
 
-def test_monitor_result_changes_only_together_with_its_report() -> None:
-    fencer, post, report = Mock(test_fence=lambda: None), Mock(), Mock()
-    readiness = Mock(problem=lambda _: MISSING)
-    monitor = FailoverMonitor(
-        "monitor", fencer, Mock(), readiness, fencer_jobs=Mock(), post=post, clock=lambda: 0, report=report
-    )
-    monitor.start_session(Mock(), "192.0.2.1")
-    monitor._background._run()
-    assert monitor.problem() == CHECK_PENDING
-    post.call_args.args[0]()
-    assert monitor.problem() == MISSING
-    report.assert_called_once_with(MISSING)
+def test_monitor_result_changes_only_together_with_its_report(host: Host) -> None:
+    host.result = MISSING
+    event = host.run_check()
+    assert host.monitor.problem() == CHECK_PENDING
+    assert host.monitor.on_host_checked(event)
+    assert host.monitor.problem() == MISSING

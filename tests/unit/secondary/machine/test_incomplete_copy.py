@@ -12,8 +12,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, HostId, TermRecord
-from checkpointd.secondary.guest.claims import store_claim
-from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.guest.fencer import Fencer, store_claim
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.util.clock import Clock
@@ -56,7 +55,7 @@ def test_claim_inherits_generations_only_if_complete(complete: bool, cause: Caus
     alpha, beta = HostId("alpha"), HostId("beta")
     records = OwnershipStore(tmp_path)
     records.update(UUID, lambda _: STANDBY.adopted_in_cluster(beta, TermRecord(1, alpha, beta, Cause.STANDBY), None))
-    store_claim(records, UUID, ev.StoreClaim(1, 7, 8, complete=complete), lambda: None)
+    store_claim(records, UUID, ev.StoreClaim(1, 7, 8, complete=complete))
     owner = records.load(UUID).adopted_in_cluster(beta, TermRecord(2, beta, None, cause), None)
     assert ("old" in owner.generations) == complete
     assert owner.adopted(owner.relinquish_record()).generations == ("old",)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from weakref import WeakSet
 
 import pytest
@@ -16,7 +18,7 @@ from hypothesis import strategies as st
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.native import DigestKey
-from checkpointd.secondary.guest.receiver import EpochReceiver
+from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, FramePrefetched, PartCommitted
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -46,7 +48,7 @@ class Secondary:
     def __init__(self) -> None:
         self.budget = Budget(LIMIT)
         self.others = Reservation(self.budget)  # of other guests
-        self.jobs: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
+        self.jobs: list[Callable[[], object]] = []
         # The state machine:
         self.session = SimpleNamespace(number=0)
         self.state = SecondaryState.SYNCING
@@ -55,7 +57,9 @@ class Secondary:
         self.accepts_epochs = self.fencing = False
         self.held: list[ev.PartComplete] = []
 
-        anything: Any = SimpleNamespace(submit=lambda work, then: self.jobs.append((work, then)))
+        anything: Any = SimpleNamespace(
+            submit=lambda job, *args, **kwargs: self.jobs.append(partial(job, *args, **kwargs))
+        )
         nothing = lambda *_, **__: None  # noqa: E731
         restorer: Any = SimpleNamespace(
             **dict.fromkeys(("start_context_check", "check_context", "cancel_context_check"), nothing),
@@ -68,16 +72,20 @@ class Secondary:
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
         self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap
-        self.receiver = EpochReceiver(
-            machine, self.worker, anything, self.budget, METRICS, handle=self.handle, send=nothing, alarm=nothing
-        )
+        self.receiver = EpochReceiver(machine, self.worker, anything, Mock(send=nothing), METRICS)
 
     def reserved(self, part: Part) -> Part:
         assert part.memory.size > 0, "it is still in use"
         return part
 
-    def handle(self, event: ev.SecondaryEvent) -> None:
+    def handle(self, event: object) -> None:
         match event:
+            case FramePrefetched(prefetcher):
+                prefetcher.on_prefetched()
+            case AdmissionDone():
+                self.handle(self.receiver.on_admission_done(event))
+            case PartCommitted():
+                self.handle(self.receiver.on_committed(event))
             case ev.PartComplete() if self.fencing:
                 self.held.append(event)
             case ev.PartComplete(_, epoch, part, final) if self.accepts_epochs:
@@ -106,7 +114,7 @@ class Secondary:
         self.held.clear()
         hello = Hello(session, 1, INFO, 1, SEED, b"", first_epoch, resume=False)
         self.receiver.start_session(hello)
-        self.jobs.append((lambda: self.worker.start_session(hello, "192.0.2.1"), lambda _: None))
+        self.jobs.append(lambda: self.worker.start_session(hello, "192.0.2.1"))
 
     def suspend(self) -> None:
         self.accepts_epochs = False
@@ -129,16 +137,19 @@ class Secondary:
 
     def work(self) -> None:
         if self.jobs:
-            work, then = self.jobs.pop(0)
-            then(work())
+            self.handle(self.jobs.pop(0)())
+
+    def on_primary_alive(self) -> None:
+        self.handle(self.receiver.request_space())
+        self.receiver.retry_blocked()
 
     def close(self) -> None:
         """Wait for the jobs, and deliver their results afterwards."""
-        done = [(then, work()) for work, then in self.jobs]
+        done = [job() for job in self.jobs]
         self.worker.close()
         self.receiver.reset()
-        for then, result in done:
-            then(result)
+        for event in done:
+            self.handle(event)
 
 
 class Engine:
@@ -171,7 +182,7 @@ class Engine:
             self.epoch = max(self.epoch, epoch)
             self.frames = [*self.part(self.epoch, part if epoch == self.epoch else 0)]
         try:
-            self.secondary.receiver.frame(*self.frames.pop(0))
+            self.secondary.handle(self.secondary.receiver.frame(*self.frames.pop(0)))
         except FrameError:
             self.secondary.suspend()
 
@@ -227,9 +238,9 @@ def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Re
     steps: dict[Callable[[], object], float] = {
         engine.ship: 60,
         secondary.work: 40,
-        lambda: secondary.receiver.query(engine.epoch, dice.randrange(3)): 10,
+        lambda: secondary.handle(secondary.receiver.query(engine.epoch, dice.randrange(3))): 10,
         secondary.receiver.tick: 5,
-        secondary.receiver.on_primary_alive: 5,
+        secondary.on_primary_alive: 5,
         lambda: secondary.others.resize(dice.randrange(LIMIT)): 3,
         secondary.others.release: 3,
         secondary.fence: 2,

@@ -4,25 +4,26 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.secondary.guest.receiver import PREFETCH_DEPTH, Prefetcher
+from checkpointd.secondary.guest.receiver import PREFETCH_DEPTH, FramePrefetched, Prefetcher
 
 
 class Jobs:
     """A job queue that the test steps."""
 
     def __init__(self) -> None:
-        self.waiting: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
+        self.waiting: list[Callable[[], FramePrefetched]] = []
 
-    def submit(self, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
-        self.waiting.append((work, then))
+    def submit(self, job: Callable[..., FramePrefetched], *args: object) -> None:
+        self.waiting.append(partial(job, *args))
 
     def one(self) -> None:
-        work, then = self.waiting.pop(0)
-        then(work())
+        self.waiting.pop(0)().prefetcher.on_prefetched()
 
 
 class Bench:
@@ -30,11 +31,9 @@ class Bench:
         self.jobs = Jobs()
         self.worked: list[tuple[int, Any]] = []
         self.frames: deque[tuple[int, Any]] = deque()
-        self.prefetch = Prefetcher(
-            self.jobs,  # type: ignore[arg-type]  # a fake
-            lambda epoch, content: self.worked.append((epoch, content)),
-            lambda: self.frames.popleft() if self.frames else None,
-        )
+        assembler = Mock(next_to_prefetch=lambda: self.frames.popleft() if self.frames else None)
+        worker = Mock(prefetch=lambda session, epoch, content: self.worked.append((epoch, content)))
+        self.prefetch = Prefetcher(1, assembler, worker, Mock(submit=self.jobs.submit))
 
     def arrives(self, epoch: int, content: bytes) -> None:
         self.frames.append((epoch, content))

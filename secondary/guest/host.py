@@ -1,0 +1,61 @@
+"""What a guest's driver uses of its daemon: the host's resources, and the table of all guests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Protocol
+
+from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.history import StateChange
+from checkpointd.ha.fencing.base import Fence
+from checkpointd.ha.ownership import Lineage
+from checkpointd.hypervisor.base import Hypervisor
+from checkpointd.secondary.admission import LocalDomains
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
+from checkpointd.secondary.guest.record_writer import RecordWriter
+from checkpointd.secondary.readiness import ReadinessCheck
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.util.clock import Clock
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.problem import Problem
+from checkpointd.wire.server import ReplicationServer
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """The resources that the drivers of all guests share."""
+
+    options: SecondaryOptions
+    timeouts: PeerTimeouts
+    hypervisor: Hypervisor
+    domains: LocalDomains
+    readiness: ReadinessCheck
+    records: RecordWriter
+    server: ReplicationServer
+    budget: Budget
+    make_fence: Callable[[DomainInfo, str], Fence]  # (guest, primary's address)
+    identity: HostIdentity  # of this process
+    clock: Clock
+
+
+class Guests(Protocol):
+    """The part of GuestTable that a driver uses, on the server thread."""
+
+    def isolating(self, uuid: str) -> AbstractContextManager[None]: ...
+    def publish(self, uuid: str) -> None: ...
+    def report_change(self, change: StateChange) -> None: ...
+    def neighbours(self, uuid: str, host: HostIdentity) -> list[PeerLiveness]: ...
+    def check_vm_memory(self) -> str | None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaFacts:
+    """What a preflight check needs from a guest's driver."""
+
+    protected_from: str = ""  # the location of another domain with the guest's UUID that has the session, if any
+    lineage: Lineage | None = None  # of the memory replica
+    disks: GuestDisks | None = None
+    problem: Problem | None = None  # why a failover from the replica is likely to fail

@@ -1,0 +1,67 @@
+"""The one thread of the secondary that writes a guest's ownership record."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
+
+log = logging.getLogger(__name__)
+
+
+class RecordWriter(OwnershipStore):
+    """The secondary's ownership records. Any thread reads them, but each is written only by its *record* thread.
+
+    A driver submits its changes as jobs of that thread. Work on another thread that has to store a fact before it
+    continues, as a restorer does before it unpauses the guest, calls update() and waits behind those jobs. So all
+    changes have one order, and none waits for a fence, for xl, or for another guest.
+    """
+
+    def __init__(self, records: OwnershipStore) -> None:
+        super().__init__(records.state_dir, records.namespace)
+        self._lock = threading.Lock()
+        self._threads: dict[str, ThreadPoolExecutor] = {}  # by UUID; they outlive a quarantine
+        self._current = threading.local()  # a record thread has `uuid`
+
+    def thread(self, uuid: str) -> ThreadPoolExecutor:
+        """Return a guest's record thread, for a JobQueue. Only end_thread() and close() may end it."""
+        with self._lock:
+            if uuid not in self._threads:
+                self._threads[uuid] = ThreadPoolExecutor(1, f"record-{uuid[:8]}", self._on_thread_start, (uuid,))
+            return self._threads[uuid]
+
+    def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
+        """Run OwnershipStore.update() on the guest's record thread, and wait for it."""
+        if getattr(self._current, "uuid", None) == uuid:
+            return super().update(uuid, change, always=always)
+        return self.thread(uuid).submit(self.update, uuid, change, always=always).result()
+
+    def end_thread(self, uuid: str) -> None:
+        """Complete the jobs of a guest that has no driver, and join its thread. Blocks."""
+        self.thread(uuid).shutdown()
+        del self._threads[uuid]
+
+    def close(self) -> None:
+        """Join all threads, after all drivers are closed. Idempotent."""
+        for uuid in list(self._threads):
+            self.end_thread(uuid)
+
+    def _on_thread_start(self, uuid: str) -> None:
+        self._current.uuid = uuid
+
+
+def store_conflict(records: OwnershipStore, uuid: str, name: str, conflict: Problem | None) -> None:
+    """Store or clear the split brain of the guest `name`. Errors are logged."""
+    try:
+        records.update(uuid, lambda record: replace(record, conflict=conflict, name=record.name or name))
+    except StateError as error:
+        log.error(
+            "%s: Cannot update the guest's split-brain record, so `checkpointd status` may be outdated. %s", uuid, error
+        )

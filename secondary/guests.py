@@ -1,0 +1,359 @@
+"""The guests of a secondary: a driver or a quarantine for each, and its published state.
+
+Each call of a guest's code is within isolating(), reporting() or each(), so that a bug affects only that guest.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from checkpointd.daemon import history
+from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.status import ReplicaStatus
+from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverRecord, Ownership
+from checkpointd.hypervisor.base import PAGE_SIZE, HostIdentity
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
+from checkpointd.secondary.guest.fencer import fence_scope
+from checkpointd.secondary.guest.host import Host
+from checkpointd.secondary.guest.liveness import PeerLiveness
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
+from checkpointd.secondary.guest.quarantine import Backoff, Quarantine
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.secondary.machine import SecondaryState, problems
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.replica.export import ImageExporter
+from checkpointd.util import codec, failpoints
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from checkpointd.daemon.metrics import SecondaryMetrics
+
+
+log = logging.getLogger(__name__)
+
+Result = TypeVar("Result")
+
+MAX_DOMAINS = 1024  # no real host has memory for so many replicas; this bounds a trusted peer that invents UUIDs
+CLOSE_THREADS = 8  # drivers that are closed concurrently at exit
+# What the agent and `failover --force` need of a status that cannot be read in full.
+ESSENTIAL_FIELDS = ("uuid", "domain", "state", "since", "term", "committed_epoch", "can_force", "handover", "suspect")
+
+
+class GuestTable:
+    """Creates, quarantines and closes the drivers. Only for the server thread, unless a method is thread-safe."""
+
+    def __init__(self, host: Host, metrics: SecondaryMetrics, on_change: Callable[[StateChange], None]) -> None:
+        self._host = host
+        self._options = options = host.options
+        self._hypervisor = host.hypervisor
+        self._records = host.records
+        self._clock = host.clock
+        self._metrics = metrics
+        self._on_change = on_change
+        self._exporter = ImageExporter(options.keep_images) if options.keep_images else None
+        self.drivers: dict[str, GuestDriver] = {}  # by UUID
+        self.quarantined: dict[str, Quarantine] = {}  # by UUID; these guests have no driver
+        self._snapshots: dict[str, StatusSnapshot[ReplicaStatus]] = {}  # by UUID, of the guests in those two
+        self._backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)  # by UUID
+        self._internal_errors: dict[str, Problem] = {}  # the last one, by UUID
+
+    # ------------------------------------------------------------ drivers
+
+    def load(self) -> None:
+        """Create drivers for the guests with a completed or interrupted failover, a split brain, or a disk replica,
+        which may be the only copy of the guest.
+        """
+        shown = []
+        for uuid in self._records.uuids():
+            with self.isolating(uuid):
+                record = self._records.load(uuid)
+                OverwriteCheck(self._records, self._hypervisor, uuid).end()  # memory replicas die with the process
+                if record.promoted or record.failover or record.replicas or record.conflict:
+                    shown.append(record)
+                else:
+                    self._records.end_thread(uuid)
+        names = self._host.domains.names() if any(record.promoted for record in shown) else {}
+        last = history.last_of("secondary", self._options.state_dir) if shown else {}
+        for record in shown:
+            with self.isolating(record.uuid):
+                driver = self._recover_driver(record, names.get(record.uuid, ""), last.get(record.uuid))
+                self.drivers[record.uuid] = driver
+                self.publish(record.uuid)
+                driver.scan_disks(record)
+
+    def follow(self, record: Ownership) -> GuestDriver | None:
+        """Return the guest's driver, if any, after it has taken over what the agent has changed in the record."""
+        driver = self.drivers.get(record.uuid)
+        if driver is not None and driver.managed:
+            driver.handle(ev.RecordLoaded(record))
+        elif driver is not None and record.arbiter is ArbiterKind.CLUSTER:
+            self.remove_driver(driver)
+            return None
+        return driver
+
+    def admit(self, record: Ownership) -> GuestDriver:
+        """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
+        if len(self.drivers) >= MAX_DOMAINS:
+            self.each(lambda driver: self.remove_driver(driver) if driver.is_obsolete else None)
+        if len(self.drivers) >= MAX_DOMAINS:
+            raise CheckpointdError(
+                f"The secondary has reached its limit of {MAX_DOMAINS} guests. Use another secondary for this guest."
+            )
+        self.drivers[record.uuid] = driver = self._new_driver(record)
+        self.publish(record.uuid)
+        return driver
+
+    def remove_driver(self, driver: GuestDriver) -> None:
+        del self.drivers[driver.uuid], self._snapshots[driver.uuid]
+        driver.disconnect()
+        driver.close()
+        self._records.end_thread(driver.uuid)
+
+    def _recover_driver(
+        self, record: Ownership, name: str, last: StateChange | None = None, worker: ReplicaWorker | None = None
+    ) -> GuestDriver:
+        if (
+            record.arbiter is ArbiterKind.CLUSTER and record.failover
+        ):  # the last driver may have ended before the claim was synced
+            self._records.update(record.uuid, lambda unchanged: unchanged)
+        name = name or record.name or (record.failover.name if record.failover else "")
+        return self._new_driver(record, name, record.failover, last, worker)
+
+    def _new_driver(
+        self,
+        record: Ownership,
+        name: str = "",
+        unfinished: FailoverRecord | None = None,
+        last: StateChange | None = None,
+        worker: ReplicaWorker | None = None,
+    ) -> GuestDriver:
+        budget, failover_log = self._host.budget.account(), FailoverLog(self._records)
+        worker = worker or ReplicaWorker(
+            budget,
+            self._hypervisor.restorer(failover_log),
+            failover_log,
+            record.uuid,
+            GuestDisks(
+                record.uuid,
+                self._records.host_dir,
+                self._options.disk_journal,
+                budget,
+                self._hypervisor.volumes,
+                undo_limit=self._options.disk_undo_log,
+            ),
+            OverwriteCheck(self._records, self._hypervisor, record.uuid),
+            replica_dir=self._options.replica_dir,
+            exporter=self._exporter,
+            clock=self._clock,
+        )
+        if name:
+            self._metrics.name(record.uuid, name)
+        metrics = self._metrics.domain(record.uuid)
+        return GuestDriver(record, self._host, self, worker, metrics, unfinished, last, name)
+
+    def tick(self) -> None:
+        """Run the timers of all guests, and end the quarantines that are due."""
+        now_ns = self._clock()
+        for uuid, quarantine in list(self.quarantined.items()):
+            with self.isolating(uuid):
+                complete = quarantine.advance()
+                self._publish_quarantine(quarantine)
+                if complete and now_ns >= self._backoffs[uuid].due_ns:
+                    self._restart(quarantine)
+        self.each(lambda driver: driver.tick(now_ns))
+
+    def may_exit(self, since_ns: int) -> bool:
+        """Ask the primaries to invalidate their replicas, and return whether no guest depends on this process.
+
+        A primary is not asked while its host may be fenced for another guest, because its guest would be lost too.
+        `since_ns`: when the exit was requested.
+        """
+        at_risk = self.each(lambda each: (each, each.primary_machine) if each.may_need_fence(since_ns) else None)
+
+        def may_exit(driver: GuestDriver) -> bool:
+            exposed = any(each is not driver and machine == driver.primary_machine for each, machine in at_risk)
+            return driver.may_exit(may_request=not exposed)
+
+        return all(self.each(may_exit)) and not any(each.may_have_replica for each in self.quarantined.values())
+
+    def close(self) -> None:
+        """Close all drivers, even if one of them raises. Idempotent."""
+        closing: list[GuestDriver | Quarantine] = [*self.drivers.values(), *self.quarantined.values()]
+        self.drivers, self.quarantined, self._snapshots = {}, {}, {}
+        # Concurrently, because each may wait for an xl process to exit.
+        with ThreadPoolExecutor(CLOSE_THREADS, "closer") as pool, ExitStack() as stack:
+            for closed in [pool.submit(each.close) for each in closing]:
+                stack.callback(closed.result)
+
+    # ------------------------------------------------------------ what the guests share
+
+    def neighbours(self, uuid: str, host: HostIdentity) -> list[PeerLiveness]:
+        """Return the other guests that a fence of this one, which runs on `host`, would stop too."""
+        scope = fence_scope(self._options, self._hypervisor, host)
+        return self.each(lambda driver: None if driver.uuid == uuid else driver.liveness_in(scope))
+
+    def check_vm_memory(self) -> str | None:
+        """Return why the secondary VMs of all guests do not fit into this host's memory."""
+        reserved = sum(each.status.reserved_bytes for each in self._snapshots.values())
+        return self._host.readiness.secondary_vm_shortage(self.each(lambda each: each.secondary_vm_guest), reserved)
+
+    # ------------------------------------------------------------ the published state
+
+    def statuses(self) -> list[ReplicaStatus]:
+        """Return the published state of each guest. Thread-safe."""
+        return [snapshot.status for uuid in list(self._snapshots) if (snapshot := self._read_snapshot(uuid))]
+
+    def _read_snapshot(self, uuid: str) -> StatusSnapshot[ReplicaStatus] | None:
+        if (published := self._snapshots.get(uuid)) is None:
+            return None
+        with self.reporting(uuid):
+            snapshot = published.read(self._clock(), self._metrics.domain(uuid).alarms)
+            json.dumps(codec.encode(snapshot.status))  # one invalid field would fail the reply for all guests
+            return replace(snapshot, status=replace(snapshot.status, internal_error=self._internal_errors.get(uuid)))
+        error = self._internal_errors[uuid]
+        essential = {name: getattr(published.status, name) for name in ESSENTIAL_FIELDS}
+        return replace(published, status=ReplicaStatus(**essential, not_ready=error, internal_error=error))
+
+    def _has_conflict(self, uuid: str) -> bool:
+        with self.reporting(uuid), suppress(StateError):  # `not_ready` reports an unreadable record
+            return self._records.load(uuid).conflict is not None
+        return False
+
+    def publish(self, uuid: str) -> None:
+        """Replace the snapshot of a guest, unless its driver has been disconnected."""
+        if driver := self.drivers.get(uuid):
+            self._replace_snapshot(driver, self._status_of(driver), peer_connected=driver.peer_connected)
+
+    def _publish_quarantine(self, quarantine: Quarantine) -> None:
+        previous = self._snapshots.get(quarantine.uuid)
+        connected = previous is not None and previous.peer_connected  # a quarantine has no failure detector
+        self._replace_snapshot(quarantine, quarantine.build_status(), peer_connected=connected)
+
+    def _status_of(self, driver: GuestDriver) -> ReplicaStatus:
+        with self.reporting(driver.uuid):
+            return driver.build_status()
+        return driver.reduced_status(self._internal_errors[driver.uuid])
+
+    def _replace_snapshot(
+        self, source: GuestDriver | Quarantine, status: ReplicaStatus, *, peer_connected: bool
+    ) -> None:
+        uuid = source.uuid
+        previous, metrics = self._snapshots.get(uuid), self._metrics.domain(uuid)
+        if previous is None:
+            metrics.follow_snapshot(partial(self._read_snapshot, uuid))
+            metrics.follow_split_brain(partial(self._has_conflict, uuid))
+        self._snapshots[uuid] = StatusSnapshot(
+            status=replace(status, reserved_bytes=source.ram_pages * PAGE_SIZE),
+            alarms=metrics.alarms,
+            peer_connected=peer_connected,
+            protection_since=protection_since(previous, status),
+            published_ns=self._clock(),
+            source=source,
+        )
+
+    def report_change(self, change: StateChange) -> None:
+        """Pass on a state change that has been published."""
+        wake_agent(self._options.run_dir)
+        self._on_change(change)
+
+    # ------------------------------------------------------------ internal errors
+
+    @contextmanager
+    def isolating(self, uuid: str) -> Iterator[None]:
+        """Quarantine the guest at an exception. Only for the server thread."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - logged
+            self.quarantine(uuid, error)
+
+    @contextmanager
+    def reporting(self, uuid: str) -> Iterator[None]:
+        """Only raise the alarm at an exception, because the block changes nothing. Thread-safe."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - logged
+            self.report_error(uuid, error)
+
+    def each(self, call: Callable[[GuestDriver], Result | None]) -> list[Result]:
+        """Return the results of `call` for all drivers, without None. An exception quarantines that driver's guest."""
+        results = []
+        for uuid, driver in list(self.drivers.items()):
+            try:
+                if uuid in self.drivers and (result := call(driver)) is not None:
+                    results.append(result)
+            except Exception as error:  # noqa: BLE001 - logged
+                self.quarantine(uuid, error)
+        return results
+
+    def report_error(self, uuid: str, error: Exception) -> None:
+        """Raise the alarm for an internal error. A repetition is not logged. Thread-safe."""
+        if isinstance(error, StateError) and uuid not in self.drivers:  # from loading the record, which is no bug
+            problem = Problem("record-unreadable", str(error))
+        elif failpoints.strict():
+            raise error
+        else:
+            problem = problems.internal_error(error)
+        metrics = self._metrics.domain(uuid)
+        metrics.internal_error()
+        if problem != self._internal_errors.get(uuid):
+            self._internal_errors[uuid] = problem
+            events = ""
+            with suppress(Exception):  # there may be no driver, or the same bug may affect its trace
+                events = "".join(f"\n{line}" for line in self.drivers[uuid].trace.lines()[-EVENTS_LOGGED:])
+            log.error("%s: %s Other guests are not affected.%s", uuid, problem, events, exc_info=error)
+
+    def quarantine(self, uuid: str, error: Exception) -> None:
+        self.report_error(uuid, error)
+        cause, backoff, now_ns = self._internal_errors[uuid], self._backoffs[uuid], self._clock()
+        if now_ns >= backoff.due_ns:  # errors while it waits must not postpone the next attempt forever
+            backoff.on_error(now_ns)
+        if quarantine := self.quarantined.get(uuid):
+            quarantine.cause = cause
+            self._publish_quarantine(quarantine)
+            return
+        driver = self.drivers.pop(uuid, None)
+        self.quarantined[uuid] = quarantine = Quarantine(uuid, driver, cause, self._host.server, self._records)
+        if driver:
+            driver.disconnect()
+        self._publish_quarantine(quarantine)
+        log.error("%s: The guest is quarantined. %s See `checkpointd runbook quarantined`.", uuid, cause.message)
+        states = driver.machine.state if driver else SecondaryState.WAITING, SecondaryState.QUARANTINED
+        change = history.StateChange(
+            "secondary", quarantine.name, uuid, *states, str(cause), quarantine.since, True, cause.code
+        )
+        with self.reporting(uuid):
+            self.report_change(change)
+
+    def has_quarantined_replica(self, uuid: str) -> bool:
+        return uuid in self.quarantined and self.quarantined[uuid].may_have_replica
+
+    def _restart(self, quarantine: Quarantine) -> None:
+        """Replace a quarantine by a new driver, unless its replica has to be closed first."""
+        uuid = quarantine.uuid
+        record = self._records.load(uuid)
+        if failed := quarantine.driver_with_replica(record):
+            driver = self._recover_driver(record, quarantine.name, worker=failed.worker)
+            driver.inherit(failed, record, quarantine.cause)
+        elif quarantine.advance():
+            OverwriteCheck(self._records, self._hypervisor, uuid).end()
+            driver = self._recover_driver(record, quarantine.name)
+            driver.scan_disks(record)
+        else:
+            return
+        self.drivers[uuid] = driver
+        del self.quarantined[uuid]
+        driver.report_restart(quarantine.cause)
