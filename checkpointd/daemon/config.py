@@ -379,9 +379,6 @@ class SecondaryOptions(CommonOptions):
         "allow Xen guest settings that make this host execute or write files as root: shell patterns separated by "
         "spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
     )
-    promote_paused: bool = setting(
-        switch(), "no", "leave the guest paused after a failover, for an operator to unpause", advanced=True
-    )
     replica_dir: Path | None = setting(directory(), "", "store memory replicas in this directory instead of RAM")
     keep_images: Path | None = setting(
         directory(),

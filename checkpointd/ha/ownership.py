@@ -110,7 +110,6 @@ class FailoverRecord:
     boot_id: str  # the secondary's boot_id() at that time: after a reboot the new domain is gone
     proof: str = ""  # from FEEDING on: the evidence that the old guest has stopped, or that it was not fenced
     domid: int | None = None  # from SEALED on: the new domain's
-    paused: bool = False  # from SEALED on: the new domain stays paused (promote-paused)
     generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for a relinquish
     handover: bool = False  # the old guest is paused, and may get the term back while this one never_ran
     complete: bool = True  # of a claim: the copy here is known to have every write that the old guest has confirmed

@@ -574,7 +574,7 @@ class SecondaryVm(Protocol):
         """
         ...
 
-    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+    def promote(self, info: DomainInfo) -> DomainInfo:
         """Make the drained VM the guest, like Restorer.start(): on the network, and on the volumes, into which the
         overlay has been merged. Stores FINISHED in the failover log before the VM can run there, and before that SEALED
         if Restorer.resume() can finish the promotion. Raises HypervisorError; may be retried unless ended().
@@ -631,7 +631,7 @@ class Restorer(Protocol):
         """
         ...
 
-    def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
         """Start the guest from the replica, in the term of `info`, and describe its new domain. Raises HypervisorError,
         and StateError if the replica is incomplete.
         """

@@ -74,11 +74,11 @@ class VmInstance:
                 self._merged = True
                 failpoints.point("secondary.after-merge")
 
-    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+    def promote(self, info: DomainInfo) -> DomainInfo:
         """Make the VM the guest, after merge(). May be retried after any error but VmEndedError."""
         with self._exclusive(), self._detecting_end():
             assert self._merged, "the VM's writes are not on the volumes"
-            return self.vm.promote(info, paused=paused)
+            return self.vm.promote(info)
 
     def interrupt(self) -> None:
         """Make a rollback fail soon. Never blocks."""

@@ -687,7 +687,7 @@ class GuestDriver:
             case ev.StartGuest():
                 self._start_guest(step)
             case ev.ResumeFailover():
-                self._replica_jobs.submit(self._worker.resume, paused=self._host.options.promote_paused)
+                self._replica_jobs.submit(self._worker.resume)
             case ev.Relinquish(term, epoch):
                 self._replica_jobs.submit(self._worker.relinquish, term, epoch)
             case ev.ClearFailoverRecord():
@@ -762,8 +762,7 @@ class GuestDriver:
         level = logging.DEBUG if self._reporter.retrying else logging.INFO
         action = "Promoting the secondary VM, which has run" if step.secondary_vm else "Starting the guest"
         log.log(level, "%s: %s from epoch %d.", self.label, action, step.epoch)
-        term, paused = self.machine.term, self._host.options.promote_paused
-        self._replica_jobs.submit(self._worker.start, term, paused=paused, secondary_vm=step.secondary_vm)
+        self._replica_jobs.submit(self._worker.start, self.machine.term, secondary_vm=step.secondary_vm)
 
     def _raise_alarm(self, problem: Problem) -> None:
         self._status_changed = True

@@ -340,7 +340,7 @@ class ReplicaWorker:
             return Problem("disk-flush-failed", f"Cannot write the secondary VM's changes to the volumes. {error}")
         return self.flush_disks(merged=True)
 
-    def start(self, term: int, *, paused: bool, secondary_vm: bool = False) -> GuestStarted | StartFailed:
+    def start(self, term: int, *, secondary_vm: bool = False) -> GuestStarted | StartFailed:
         """Start the guest in the failover's `term`: from the replica, or by promoting the `secondary_vm`."""
         self._restorer.cancel_context_check()  # of a session that has not completed an epoch
         try:
@@ -352,12 +352,9 @@ class ReplicaWorker:
                 self._close_replica(remove=True)
                 self._memory_lost = booted_meanwhile(info.name)
                 return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
-            if secondary_vm:
-                started = self._promote_vm(info, paused=paused)
-            else:
-                started = self._start_checkpoint(info, self._replica, paused=paused)
+            started = self._promote_vm(info) if secondary_vm else self._start_checkpoint(info, self._replica)
         except VmEndedError as error:
-            return self._boot(info, str(error), paused=paused)
+            return self._boot(info, str(error))
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:
@@ -371,27 +368,27 @@ class ReplicaWorker:
         self._close_replica(remove=True)  # the guest has a separate reference to the memory
         return GuestStarted(started.domid)
 
-    def _start_checkpoint(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+    def _start_checkpoint(self, info: DomainInfo, replica: Replica) -> DomainInfo:
         self._close_vm()
         disks = self.disks.sync_for_failover(replica.epoch)
         self._write_manifest(disks)  # before the export, which may take minutes
         self._export()
         self.disks.hand_over()
         failpoints.point("secondary.before-start")
-        started = self._restorer.start(info, replica, paused=paused)
+        started = self._restorer.start(info, replica)
         failpoints.point("secondary.after-start")
         return started
 
-    def _promote_vm(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+    def _promote_vm(self, info: DomainInfo) -> DomainInfo:
         """Write no manifest: a later process would start the image, which is older than released output."""
         self.disks.hand_over()
         failpoints.point("secondary.before-start")
-        started = self._require_vm().promote(info, paused=paused)
+        started = self._require_vm().promote(info)
         failpoints.point("secondary.after-start")
         self._export()  # the VM has its own memory, so it need not wait for this
         return started
 
-    def _boot(self, info: DomainInfo, cause: str, *, paused: bool) -> GuestStarted | StartFailed:
+    def _boot(self, info: DomainInfo, cause: str) -> GuestStarted | StartFailed:
         """Boot the guest from the disks of a secondary VM that has ended for this `cause`. There is only one attempt,
         because an operator or the agent may boot the guest after a failure.
         """
@@ -402,7 +399,7 @@ class ReplicaWorker:
             stored = self._failover_log.records.load(self._uuid)
             # After a compare-and-swap the agent decides: it relinquishes the guest if the former owner still has its
             # memory.
-            if not paused and (stored.arbiter is ArbiterKind.PAIR or stored.cause is Cause.FORCED):
+            if stored.arbiter is ArbiterKind.PAIR or stored.cause is Cause.FORCED:
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
                 if (
                     stored.arbiter is ArbiterKind.CLUSTER
@@ -417,7 +414,7 @@ class ReplicaWorker:
         self._memory_lost = vm_lost_in_promotion(cause)
         return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
 
-    def resume(self, *, paused: bool) -> GuestStarted | StartFailed:
+    def resume(self) -> GuestStarted | StartFailed:
         """Complete an interrupted failover, if the last acked epoch is certain to be intact."""
         try:
             record = self._failover_log.load(self._uuid)
@@ -448,7 +445,7 @@ class ReplicaWorker:
                 self._uuid,
             )
             return StartFailed(repr(error), self._clock())
-        return self.start(record.term, paused=paused)
+        return self.start(record.term)
 
     def relinquish(self, term: int, epoch: int) -> RelinquishDone:
         """Undo the promotion that has followed the handover of `epoch` in `term`, unless the guest may have run

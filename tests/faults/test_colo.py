@@ -234,9 +234,9 @@ def test_promotion_of_an_obsolete_vm_is_detected(
     colo = start()
     failed_over, roll_back, promote = threading.Event(), vm_driver._roll_back, ReplicaWorker.start
 
-    def eager(self: ReplicaWorker, term: int, *, paused: bool, secondary_vm: bool) -> Any:
+    def eager(self: ReplicaWorker, term: int, *, secondary_vm: bool) -> Any:
         assert self.flush_vm_disks() is None
-        return promote(self, term, paused=paused, secondary_vm=True)
+        return promote(self, term, secondary_vm=True)
 
     monkeypatch.setattr(vm_driver, "_roll_back", lambda vm: failed_over.wait(LIMIT) and roll_back(vm))
     if planted:
@@ -257,9 +257,7 @@ def test_leftover_vm_that_is_taken_for_the_guest_is_detected(
     leftover, close = colo.vm, EmbeddedSecondaryVm.close
     if planted:
         monkeypatch.setattr(EmbeddedSecondaryVm, "close", lambda _: None)
-        monkeypatch.setattr(
-            EmbeddedRestorer, "start", lambda _, info, __, paused: leftover.promote(info, paused=paused)
-        )
+        monkeypatch.setattr(EmbeddedRestorer, "start", lambda _, info, __: leftover.promote(info))
     failpoints.arm("secondary.before-rollback=fail")
     colo.checkpoint()
     until(lambda: colo.status.fallbacks, "the fallback")

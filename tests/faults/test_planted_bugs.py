@@ -364,7 +364,7 @@ def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
     assert driver._receiver.assembler is not None
     driver._receiver.assembler.yield_memory = lambda: None  # type: ignore[method-assign]  # the plant
 
-    def premature(term: int, *, paused: bool, secondary_vm: bool = False) -> Any:
+    def premature(term: int, *, secondary_vm: bool = False) -> Any:
         assembler, replica, key = driver._receiver.assembler, worker._replica, worker._key
         assert assembler is not None
         assert replica is not None
@@ -381,7 +381,7 @@ def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
         replica.decompress(torn, key)
         replica.admit(torn)
         replica.commit(torn, key)
-        return start(term, paused=paused)
+        return start(term)
 
     worker.start = premature  # type: ignore[method-assign]  # the plant
 

@@ -45,7 +45,6 @@ class BootConfig:
     name: str = ""
     address: str = ""
     output_limit: int = OUTPUT_LIMIT  # size of the output buffer in bytes
-    paused: bool = False
     term: int = 0  # the term in which a secondary promoted the guest here, kept across reboots; 0: none
     state_dir: str = ""  # has the guest's ownership record; "": the default state directory
     rebooting: bool = False  # the guest waits for the start gate to open, instead of failing
@@ -162,7 +161,7 @@ def run_host(host: GuestHost, guest: BootConfig, started: Callable[[], None]) ->
     """Like run(), for an existing host. Calls `started` once the guest runs. `guest` is used for a reboot."""
     info = host.info
     try:
-        host.start(paused=guest.paused)
+        host.start()
         started()
         reason = host.run()
     finally:
@@ -175,7 +174,6 @@ def run_host(host: GuestHost, guest: BootConfig, started: Callable[[], None]) ->
             uuid=info.uuid,
             name=info.name,
             address=str(info.config["address"]),
-            paused=False,
             rebooting=True,
         )
         sys.stdout.flush()

@@ -87,7 +87,7 @@ class EmbeddedRestorer:
     def committed(self, replica: ReplicaView) -> None:
         """Do nothing, because the guest will run on the image itself."""
 
-    def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
         if not replica.is_complete:
             raise StateError(
                 "Cannot start the guest: the replica is not a complete epoch. This is an internal error. Report this "
@@ -97,9 +97,7 @@ class EmbeddedRestorer:
         assert self._incoming is not None
         with incoming.finishing(self._failover_log, info.uuid):
             waiting, self._incoming = self._incoming, None  # a retry starts with a new process
-            return waiting.start(
-                replica.context, replica.devices, bytes(replica.populated), paused=paused, term=info.promoted_term
-            )
+            return waiting.start(replica.context, replica.devices, bytes(replica.populated), term=info.promoted_term)
 
     def secondary_vm(self, info: DomainInfo, overlay: DiskOverlay | None) -> EmbeddedSecondaryVm:
         self.discard()  # takes a few milliseconds

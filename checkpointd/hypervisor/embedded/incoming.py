@@ -162,9 +162,7 @@ class EmbeddedIncoming:
         """Whether the process is still running. If not, call discard() and create another."""
         return self._process.poll() is None
 
-    def start(
-        self, context: bytes, devices: bytes, populated: bytes, *, paused: bool = False, term: int = 0
-    ) -> DomainInfo:
+    def start(self, context: bytes, devices: bytes, populated: bytes, *, term: int = 0) -> DomainInfo:
         """Start the guest and return its description. `context` and `devices` belong to the replica's epoch, and
         `populated` is its bitmap of populated pages. On failure the process is killed.
         """
@@ -175,7 +173,7 @@ class EmbeddedIncoming:
                     "Report this as a bug, with the archive from `checkpointd diagnose`."
                 )
             self._socket.settimeout(START_TIMEOUT)
-            request = {"op": "start", "paused": paused, "term": term}
+            request = {"op": "start", "term": term}
             answer, _ = protocol.call(self._socket, request, parts=(context, devices, populated))
         except BaseException:
             self.discard()  # it may still be starting, and must not write to an image that will be reused
@@ -237,7 +235,7 @@ def build_host(build: HostConfig, namespace: Path) -> GuestHost:
         raise
 
 
-def run_promoted(host: GuestHost, build: HostConfig, channel: socket.socket, *, paused: bool) -> None:
+def run_promoted(host: GuestHost, build: HostConfig, channel: socket.socket) -> None:
     """Start the guest, reply to the secondary's start request on `channel`, and run the guest until it ends."""
     info = build.info
     guest = boot.BootConfig(
@@ -246,7 +244,6 @@ def run_promoted(host: GuestHost, build: HostConfig, channel: socket.socket, *, 
         memory=info.nr_pfns * PAGE_SIZE,
         disk=info.disks.get(volume.NAME, 0),
         output_limit=int(info.config["output_limit"]),
-        paused=paused,
         term=info.promoted_term,
         state_dir=build.state_dir,
     )
@@ -306,7 +303,7 @@ def main(argv: Sequence[str]) -> int:
     except CheckpointdError as error:
         protocol.send(channel, protocol.failure(protocol.NotStartedError(str(error))))
         return error.exit_code
-    run_promoted(host, build, channel, paused=request["paused"])
+    run_promoted(host, build, channel)
     return 0
 
 

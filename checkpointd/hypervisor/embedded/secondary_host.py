@@ -200,7 +200,7 @@ def main(argv: Sequence[str]) -> int:
     else:
         return 0  # the secondary has died, or has closed the VM
     guest.close()
-    incoming.run_promoted(host, build, channel, paused=request["paused"])
+    incoming.run_promoted(host, build, channel)
     return 0
 
 

@@ -222,10 +222,10 @@ class EmbeddedSecondaryVm:
         (written,) = self._reply()[1]
         return written
 
-    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+    def promote(self, info: DomainInfo) -> DomainInfo:
         assert self._process is not None, "the VM has run"
         with incoming.finishing(self._failover_log, info.uuid):
-            self._send({"op": "start", "paused": paused, "term": info.promoted_term})
+            self._send({"op": "start", "term": info.promoted_term})
             reply, _ = self._reply()
         self._promoted = True
         # The guest's process may outlive this one, which must reap it otherwise.

@@ -167,7 +167,7 @@ class XlRestorer:
         self._feed, self._failed_feeds, self.alarm = None, 0, None
         return self._vm
 
-    def start(self, info: DomainInfo, replica: ReplicaView, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
         """Start the guest: finish the warm domain, or build one from the image if that fails. Takes max_start_time() at
         most.
         """
@@ -184,7 +184,7 @@ class XlRestorer:
             if warm.applied is None:
                 limit += max_setup_time(self._limits)
             try:
-                return self._finish(warm, info, limit, paused=paused)
+                return self._finish(warm, info, limit)
             except (CheckpointdError, OSError) as error:
                 log.error(
                     "%s: The warm domain failed. Building a domain from the replica image. The failover continues "
@@ -197,7 +197,7 @@ class XlRestorer:
         with self._builders:
             self._feed = self._start_feed(replica)
             try:
-                return self._finish(self._feed, info, limit, paused=paused)
+                return self._finish(self._feed, info, limit)
             except BaseException:
                 self._reset()
                 raise
@@ -289,12 +289,10 @@ class XlRestorer:
             self._allowed,
         )
 
-    def _finish(self, feed: Feed, info: DomainInfo, limit: float, *, paused: bool) -> DomainInfo:
-        """Bring xl up to date within `limit` seconds, and unpause the guest unless `paused`. Returns `info` with the
-        new domid.
-        """
+    def _finish(self, feed: Feed, info: DomainInfo, limit: float) -> DomainInfo:
+        """Bring xl up to date within `limit` seconds, and unpause the guest. Returns `info` with the new domid."""
         feed.catch_up(limit)
-        self._failover_log.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receiver.domid, paused=paused)
+        self._failover_log.advance(info.uuid, FailoverPhase.SEALED, domid=feed.receiver.domid)
         failpoints.point("xl.sealed")
         domid = feed.finish()
         failpoints.point("xl.finished")
@@ -302,9 +300,8 @@ class XlRestorer:
         failpoints.point("xl.before-unpause")
         self._incoming_files.remove(info.uuid)
         failpoints.point("xl.incoming-removed")
-        if not paused:
-            garp.announce(self._domains, domid)
-            feed.receiver.unpause()
+        garp.announce(self._domains, domid)
+        feed.receiver.unpause()
         self._feed = None  # the domain is now the guest, and must not be destroyed
         feed.close()
         failpoints.point("xl.after-unpause")

@@ -112,8 +112,8 @@ class EchoVm:
     def drain(self) -> None:
         self._called("drain")
 
-    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
-        self._called("promote paused" if paused else "promote")
+    def promote(self, info: DomainInfo) -> DomainInfo:
+        self._called("promote")
         return replace(info, domid=VM_DOMID)
 
     def close(self) -> None:
@@ -256,11 +256,10 @@ def test_internal_error_after_output_ack_still_promotes_vm_with_its_writes(
     assert (pair.vm.calls.count("promote"), pair.disk, pair.checkpoint_started) == (1, b"confirmed", False)
 
 
-@pytest.mark.parametrize("pair", [{"promote_paused": True}], indirect=True)
-def test_promote_paused_and_keep_images_apply_to_promoted_vm(pair: Pair) -> None:
+def test_keep_images_applies_to_promoted_vm(pair: Pair) -> None:
     pair.ack_output()
     pair.fail_over()
-    assert [call for call in pair.vm.calls if call != "pause"] == ["drain", "promote paused", "close"]
+    assert [call for call in pair.vm.calls if call != "pause"] == ["drain", "promote", "close"]
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
     assert (pair.lab.directory / "keep" / f"{INFO.uuid}.latest").resolve().name == f"{INFO.uuid}.1.xen"
 
@@ -409,14 +408,6 @@ def test_full_state_directory_ends_output_acks_and_keeps_copy_to_promote(
     pair.wait_report(state=State.FAILED, lost=False)
     assert "No space left" in pair.secondary.domain()["secondary_vm"]["problem"]["message"]
     assert (pair.fail_over()["promoted_copy"], pair.disk) == ("secondary-vm", b"confirmed")
-
-
-@pytest.mark.parametrize("pair", [{"promote_paused": True}], indirect=True)
-def test_vm_ending_with_promote_paused_boots_nothing(pair: Pair) -> None:
-    pair.ack_output()
-    pair.vm.crash()
-    assert pair.fail_over(SecondaryState.FAILED)["reason"]["code"] == "failover-epoch-lost"
-    assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
 
 
 def test_vm_ending_after_merge_never_starts_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -158,7 +158,7 @@ def run_secondary(folder: Path) -> None:
         until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
         guest.run(30)
     failover_log.begin(fenced(guest.epoch))
-    restorer.start(INFO, guest.replica, paused=(folder / "paused").exists())
+    restorer.start(INFO, guest.replica)
 
 
 def dying_guest() -> Guest:

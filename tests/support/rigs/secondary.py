@@ -140,9 +140,7 @@ class FakeHypervisor:
         class Domain:
             is_waiting = True
 
-            def start(
-                self, context: bytes, devices: bytes, populated: bytes, *, paused: bool = False, term: int = 0
-            ) -> DomainInfo:
+            def start(self, context: bytes, devices: bytes, populated: bytes, *, term: int = 0) -> DomainInfo:
                 if hypervisor.start_error is not None:
                     hypervisor.failed += 1
                     self.discard()

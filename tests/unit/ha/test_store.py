@@ -42,7 +42,7 @@ OLD = Ownership(
     3,
     replicated=True,
     next_epoch=20_001,
-    failover=FailoverRecord(UUID, "web", "192.0.2.1", 3, 8, FailoverPhase.SEALED, "boot", "it is off", 5, paused=True),
+    failover=FailoverRecord(UUID, "web", "192.0.2.1", 3, 8, FailoverPhase.SEALED, "boot", "it is off", 5),
     generations=("a", "b"),
     since=1e9,
     domain="boot 0 0 4",

@@ -131,12 +131,12 @@ class XenSecondaryVm:
                 f"Cannot suspend the disks of the secondary VM: {error}. Check `dmsetup info` and the kernel log."
             ) from error
 
-    def promote(self, info: DomainInfo, *, paused: bool) -> DomainInfo:
+    def promote(self, info: DomainInfo) -> DomainInfo:
         """See SecondaryVm. The phases are those of a warm domain (restorer.py)."""
         assert self._domain is not None, "drain() was called"
         host, uuid = self._host, info.uuid
         if self._phase is FailoverPhase.FEEDING:
-            host.failover_log.advance(uuid, FailoverPhase.SEALED, domid=self._domid, paused=paused)
+            host.failover_log.advance(uuid, FailoverPhase.SEALED, domid=self._domid)
             self._phase = FailoverPhase.SEALED
             failpoints.point("xl.sealed")
         for port in self._ports.values():
@@ -148,9 +148,8 @@ class XenSecondaryVm:
         failpoints.point("xl.before-unpause")
         host.incoming_files.remove(uuid)
         failpoints.point("xl.incoming-removed")
-        if not paused:
-            garp.announce(host.domains, self._domid)
-            self._domain.unpause()
+        garp.announce(host.domains, self._domid)
+        self._domain.unpause()
         failpoints.point("xl.after-unpause")
         return replace(info, domid=self._domid)
 

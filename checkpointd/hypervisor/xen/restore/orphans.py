@@ -255,8 +255,7 @@ class FailoverResumer:
             return found.domid
         if not (same_boot and _is_complete(record, found)):
             raise NoCompleteCheckpointError(_uncertain_epoch(record, found))
-        if not (record.paused and record.phase is FailoverPhase.FINISHED):
-            self._unpause(record, found)
+        self._unpause(record, found)
         return found.domid
 
     def _end(self, builder: HostIdentity) -> None:
@@ -268,7 +267,7 @@ class FailoverResumer:
             )  # a killed xl that is stuck in the kernel cannot change the domain
 
     def _unpause(self, record: FailoverRecord, found: DomainEntry) -> None:
-        """Record FINISHED, and unpause the domain unless it is to stay paused."""
+        """Record FINISHED, and unpause the domain."""
         log.warning(
             "%s: Resuming the interrupted failover to epoch %d (phase %s). Domain %d holds the complete epoch. No "
             "action is needed.",
@@ -287,15 +286,14 @@ class FailoverResumer:
         failpoints.point("xl.before-unpause")
         self._incoming_files.remove(record.uuid)
         failpoints.point("xl.incoming-removed")
-        if not record.paused:
-            garp.announce(self._domains, found.domid)
-            self._domains.unpause(found.domid)
-            failpoints.point("xl.after-unpause")
-            if any(one.domid == found.domid and one.paused for one in self._domains.all_of(record.uuid)):
-                raise HypervisorError(
-                    f"Domain {found.domid} ({found.name}) is still paused by another process. "
-                    f"Run `xl unpause {found.domid}`."
-                )
+        garp.announce(self._domains, found.domid)
+        self._domains.unpause(found.domid)
+        failpoints.point("xl.after-unpause")
+        if any(one.domid == found.domid and one.paused for one in self._domains.all_of(record.uuid)):
+            raise HypervisorError(
+                f"Domain {found.domid} ({found.name}) is still paused by another process. "
+                f"Run `xl unpause {found.domid}`."
+            )
 
 
 def _is_complete(record: FailoverRecord, found: DomainEntry) -> bool:

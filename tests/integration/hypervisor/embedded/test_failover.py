@@ -233,12 +233,9 @@ def test_guest_command_lists_resumes_and_destroys_promoted_guest(
     toolstack.destroy(info)
     wait_exit(info.host.pid)
     fd = image.memfd()
-    started = secondary.hypervisor.prepare(info, fd).start(
-        image.context, image.devices, image.populated, paused=True, term=2
-    )
+    started = secondary.hypervisor.prepare(info, fd).start(image.context, image.devices, image.populated, term=2)
     os.close(fd)
-    view = toolstack.query(started)
-    assert (view.paused, view.step) == (True, image.step)
+    toolstack.pause(started)
     assert guest("list", "--namespace", "secondary").splitlines() == [
         f"domain 4 (web) in secondary, started by a failover in term 2, UUID {info.uuid}",
         "  paused, not protected",

@@ -65,10 +65,10 @@ def test_secondary_vm_matches_across_rollbacks_and_is_promoted_with_a_replayable
         obstacle = secondary.hypervisor.namespace / str(info.domid) / "host.log"
         obstacle.mkdir(parents=True)
         with pytest.raises(NotStartedError):
-            both.vm.promote(info, paused=False)
+            both.vm.promote(info)
         assert both.vm.ended() is None
         obstacle.rmdir()
-        promoted = both.vm.promote(info.in_term(3), paused=False)
+        promoted = both.vm.promote(info.in_term(3))
         both.vm.close()
 
         assert secondary.hypervisor.domains() == [promoted]
@@ -105,7 +105,7 @@ def test_rollback_restores_pages_that_only_the_secondary_vm_or_a_concurrent_comm
         assert both.compare("incr n") == "ok 5 5"
         both.vm.pause()
         both.kill_primary()
-        assert both.prove(both.vm.promote(info, paused=True)).difference == ""
+        assert both.prove(both.vm.promote(info)).difference == ""
 
 
 def test_secondary_vm_runs_no_step_after_a_lost_input_or_that_ends_the_guest(
@@ -126,7 +126,7 @@ def test_secondary_vm_runs_no_step_after_a_lost_input_or_that_ends_the_guest(
         wait_exit(info.host.pid)
         both.vm.pause()
         assert both.vm.receive() == []
-        both.vm.promote(info, paused=False)
+        both.vm.promote(info)
         assert KvClient(both.client, "other").get("n").value == "3"
 
 

@@ -154,7 +154,7 @@ class Recorded:
         """Start the guest, and check that it runs with intact memory. Return the seconds until it was unpaused."""
         before = tick_count()
         began = time.monotonic()
-        self.restorer.start(self.info, self.replica, paused=False)
+        self.restorer.start(self.info, self.replica)
         took = time.monotonic() - began
         found = find(self.domains, self.info.uuid)
         assert found is not None
@@ -273,4 +273,4 @@ if __name__ == "__main__":
     secondary.activations.begin(
         FailoverRecord(secondary.info.uuid, NAME, "", 2, secondary.replica.epoch or 0, FailoverPhase.FEEDING, boot_id())
     )
-    secondary.restorer.start(secondary.info, secondary.replica, paused=False)
+    secondary.restorer.start(secondary.info, secondary.replica)

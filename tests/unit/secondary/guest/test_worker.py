@@ -75,7 +75,7 @@ class Bench:
     def describe(self, info: DomainInfo, static_records: bytes) -> None:
         self.described = info
 
-    def start(self, info: DomainInfo, replica: object, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: object) -> DomainInfo:
         self.started.append((self.described, info))
         return info
 
@@ -122,7 +122,7 @@ def test_start_uses_description_of_committed_epoch(bench: Bench, complete: bool)
         part = bench.part(2, 0, 0, 8, final=True, compressed=False)
         bench.worker.admit(part)
         bench.worker.commit(part)
-    bench.worker.start(2, paused=False)
+    bench.worker.start(2)
     was = changed if complete else INFO
     assert bench.started == [(was, was.in_term(2))]
 

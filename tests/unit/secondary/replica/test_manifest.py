@@ -53,7 +53,7 @@ class Restorer:
     """Has no domain from an earlier process, and starts any replica."""
 
     def __init__(self) -> None:
-        self.started: list[tuple[DomainInfo, int | None, bytes, bytes, bytes, bool]] = []
+        self.started: list[tuple[DomainInfo, int | None, bytes, bytes, bytes]] = []
 
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
         self.static = static_records
@@ -61,10 +61,10 @@ class Restorer:
     def resume(self, left: FailoverRecord) -> int:
         raise NoCompleteCheckpointError("nothing is here")
 
-    def start(self, info: DomainInfo, replica: Replica, *, paused: bool) -> DomainInfo:
+    def start(self, info: DomainInfo, replica: Replica) -> DomainInfo:
         assert replica.state is ImageState.COMPLETE
         page = b"".join(bytes(contents) for _, contents in replica.pages())
-        self.started.append((info, replica.epoch, replica.context, replica.devices, page, paused))
+        self.started.append((info, replica.epoch, replica.context, replica.devices, page))
         return replace(info, domid=9)
 
     def cancel_context_check(self) -> None: ...
@@ -110,9 +110,9 @@ def test_resume_with_manifest_starts_image(tmp_path: Path) -> None:
     replace(KEPT, populated=bytes(replica.populated)).write(manifest_of(replica))
     unfinished(tmp_path)
     restorer = Restorer()
-    done = worker(tmp_path, restorer).resume(paused=True)
+    done = worker(tmp_path, restorer).resume()
     assert done == GuestStarted(9)
-    assert restorer.started == [(INFO.in_term(2), 8, b"registers", QEMU, bytes(4096), True)]
+    assert restorer.started == [(INFO.in_term(2), 8, b"registers", QEMU, bytes(4096))]
     assert restorer.static == b"static"
     assert not manifest_of(replica).exists()
     replica.close()
@@ -128,7 +128,7 @@ def test_resume_with_mismatched_image_fails(tmp_path: Path, spoil: str) -> None:
     if spoil == "none":
         manifest_of(replica).unlink()
     restorer = Restorer()
-    done = worker(tmp_path, restorer).resume(paused=False)
+    done = worker(tmp_path, restorer).resume()
     assert isinstance(done, StartFailed)
     assert done.text == "nothing is here"
     assert restorer.started == []

@@ -355,7 +355,7 @@ class Built:
     is_waiting = True  # a domain that is prepared
 
     def __init__(self) -> None:
-        self.started: list[tuple[bytes, bytes, bytes, bool]] = []
+        self.started: list[tuple[bytes, bytes, bytes]] = []
         self.made = 0
         self.discarded = 0
 
@@ -365,8 +365,8 @@ class Built:
         self.made += 1
         return self
 
-    def start(self, context: bytes, devices: bytes, populated: bytes, *, paused: bool = False, term: int = 0) -> str:
-        self.started.append((context, devices, populated, paused))
+    def start(self, context: bytes, devices: bytes, populated: bytes, *, term: int = 0) -> str:
+        self.started.append((context, devices, populated))
         return "started"
 
     def discard(self) -> None:
@@ -378,7 +378,7 @@ def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
     restorer = EmbeddedRestorer(hypervisor, Mock())  # type: ignore[arg-type]  # what it uses is there
     info = DomainInfo("", 1, "", NR_PFNS, NR_PFNS, "embedded", HostIdentity("", 0, 0))
     with pytest.raises(StateError, match="not a complete epoch"):
-        restorer.start(info, replica, paused=False)
+        restorer.start(info, replica)
     part = load(1, data={0: page(1), 65: page(2)})
     replica.admit(part)
     failpoints.arm("secondary.mid-commit=fail")
@@ -387,12 +387,12 @@ def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
     failpoints.arm("")
     assert replica.state is ImageState.TORN
     with pytest.raises(StateError, match="not a complete epoch"):
-        restorer.start(info, replica, paused=False)
+        restorer.start(info, replica)
     replica.commit(part, KEY)
     restorer.prepare(info, replica)
-    restorer.start(info, replica, paused=True)
+    restorer.start(info, replica)
     populated = struct.pack("<2Q", 1, 2) + bytes((NR_PFNS + 63) // 64 * 8 - 16)
-    assert hypervisor.started == [(TAIL, MODEL, populated, True)]
+    assert hypervisor.started == [(TAIL, MODEL, populated)]
     assert (hypervisor.made, hypervisor.discarded) == (1, 0)
 
 

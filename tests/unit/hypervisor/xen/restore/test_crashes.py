@@ -98,7 +98,7 @@ def test_crash_never_starts_guest(
     restorer = make()
     restorer.committed(guest.replica)
     until(lambda: restorer.status().applied_epoch == 1, "not warm")
-    restorer.start(INFO, guest.replica, paused=False)
+    restorer.start(INFO, guest.replica)
     assert_restored(xen, guest)
 
 
@@ -228,16 +228,6 @@ def test_resume_after_second_crash_finishes_failover(
     assert runs(xen)
 
 
-@pytest.mark.parametrize("point", ["xl.sealed", "xl.before-unpause"])
-def test_resume_of_paused_failover_keeps_domain_paused(
-    xen: FakeDomains, make: Callable[..., XlRestorer], point: str
-) -> None:
-    (xen.folder / "paused").touch()
-    die(xen, point)
-    assert make().resume(stored(xen)) == xen.the(UUID)["domid"]
-    assert (xen.the(UUID)["name"], xen.the(UUID)["pauses"]) == ("guest", 1)
-
-
 def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: Callable[..., XlRestorer]) -> None:
     xen.inject("no-finish")
     die(xen, "xl.sealed")
@@ -293,5 +283,5 @@ def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, m
     failover_log = failover_log_in(xen.folder)
     failover_log.begin(fenced(guest.epoch))
     with pytest.raises(HypervisorError, match="did not finish the domain"):
-        make(SHORT_EXIT).start(INFO, guest.replica, paused=False)
+        make(SHORT_EXIT).start(INFO, guest.replica)
     assert stored(xen) == fenced(guest.epoch)

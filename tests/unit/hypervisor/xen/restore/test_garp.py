@@ -110,7 +110,7 @@ def test_start_announces_guest_without_waiting(
     xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], network: Network
 ) -> None:
     guest.run()
-    make().start(INFO, guest.replica, paused=False)
+    make().start(INFO, guest.replica)
     assert runs(xen)
     assert network.sent == []
     network.ready.set()
@@ -126,7 +126,7 @@ def test_resume_announces_guest(
     xen.put(UUID, domid=3, name="guest", pauses=pauses)
     failover_log = failover_log_in(xen.folder)
     failover_log.begin(fenced(1))
-    failover_log.advance(UUID, FailoverPhase.SEALED, domid=3, paused=False)
+    failover_log.advance(UUID, FailoverPhase.SEALED, domid=3)
     left = failover_log.load(UUID)
     assert left is not None
     assert make().resume(left) == 3

@@ -59,13 +59,13 @@ def test_start_with_hung_toolstack_fails_within_limit(
     xen.inject("no-destroy")
     began = time.monotonic()
     with pytest.raises(HypervisorError):
-        restorer.start(INFO, guest.replica, paused=False)
+        restorer.start(INFO, guest.replica)
     assert time.monotonic() - began < max_start_time(SHORT_EXIT, INFO.ram_pages * 4096)
     assert not runs(xen)
     for name in ("no-finish", "no-destroy"):
         (xen.folder / "faults" / name).unlink()
     restorer._limits = PATIENT
-    restorer.start(INFO, guest.replica, paused=False)
+    restorer.start(INFO, guest.replica)
     assert_restored(xen, guest)
 
 
@@ -82,7 +82,7 @@ def test_catch_up_with_trickling_xl_times_out(xen: FakeDomains, guest: Guest, ma
     with pytest.raises(HypervisorError, match=r"xl did not apply epoch 2 within \d"):
         feed.catch_up(0.5)
     (xen.folder / "faults" / "drip").unlink()
-    restorer.start(INFO, guest.replica, paused=False)
+    restorer.start(INFO, guest.replica)
     assert_restored(xen, guest)
 
 
@@ -211,5 +211,5 @@ def test_restorer_setting_not_allowed_never_reaches_xl(
     guest.run()
     assert restorer.unverified(info) == ["hotplug script /tmp/x connects vif 0"]
     with pytest.raises(HypervisorError, match="script=/tmp/x"):
-        restorer.start(info, guest.replica, paused=False)
+        restorer.start(info, guest.replica)
     assert xen.all_of(UUID) == []

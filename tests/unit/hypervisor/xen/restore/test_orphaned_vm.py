@@ -98,7 +98,7 @@ def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
     xen.put(UUID, pauses=1)
     begin(host.failover_log, FailoverPhase.FEEDING, None)
     with mock.patch.object(VmHost, "convert", side_effect=VolumeError("in use")), pytest.raises(VolumeError):
-        vm.promote(info, paused=False)
+        vm.promote(info)
     vm.close()
     if ended:
         assert xen.get(UUID) is None

@@ -52,7 +52,7 @@ def test_start_from_warm_domain_restores_last_committed_epoch(
         if epoch % 2:
             until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
     assert not runs(xen)
-    started = restorer.start(INFO, guest.replica, paused=False)
+    started = restorer.start(INFO, guest.replica)
     domain = xen.the(UUID)
     assert (started.domid, domain["name"], domain["pauses"]) == (domain["domid"], "guest", 0)
     assert_restored(xen, guest)
@@ -64,21 +64,14 @@ def test_start_without_warm_domain_builds_from_image(
 ) -> None:
     guest.run(300)
     guest.run(precopy=20)
-    make().start(INFO, guest.replica, paused=False)
+    make().start(INFO, guest.replica)
     assert runs(xen)
     assert_restored(xen, guest)
 
 
-def test_start_paused_leaves_domain_paused(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
-    guest.run()
-    make().start(INFO, guest.replica, paused=True)
-    domain = xen.the(UUID)
-    assert (domain["name"], domain["pauses"]) == ("guest", 1)
-
-
 def test_start_with_incomplete_replica_raises(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
     with pytest.raises(StateError, match="does not hold a complete epoch"):
-        make().start(INFO, guest.replica, paused=False)
+        make().start(INFO, guest.replica)
     assert xen.get(UUID) is None
 
 
@@ -94,7 +87,7 @@ def test_ballooned_down_guest_keeps_its_size(
     if warm:
         restorer.committed(guest.replica)
         until(lambda: restorer.status().applied_epoch == 1, "not applied")
-    restorer.start(initial, guest.replica, paused=False)
+    restorer.start(initial, guest.replica)
     domain = xen.the(UUID)
     assert domain["target"] == len(guest.memory) * 4
 
@@ -128,7 +121,7 @@ def test_name_conflict_appends_uuid_prefix(
     other = "11111111-2222-4333-8444-555555555555"
     xen.put(other, domid=8, name=name, pauses=0)
     guest.run()
-    make().start(INFO, guest.replica, paused=False)
+    make().start(INFO, guest.replica)
     domain = xen.the(UUID)
     assert (domain["name"], domain["pauses"]) == ("guest-6f1c1bd4", 0)
     assert_restored(xen, guest)
@@ -140,7 +133,7 @@ def test_foreign_domain_with_same_uuid_blocks_start_and_is_kept(
     xen.put(UUID, domid=3, name="guest", pauses=1)
     guest.run()
     with pytest.raises(HypervisorError, match=r"Domain 3 .* already exists.*xl destroy 3"):
-        make().start(INFO, guest.replica, paused=False)
+        make().start(INFO, guest.replica)
     assert xen.get(UUID) is not None
 
 
@@ -156,7 +149,7 @@ def test_manually_started_guest_blocks_start_and_is_kept(
         xen.destroy(ours.domid, PATIENCE)
     xen.foreign.append(DomainEntry(99, "guest", paused=False))
     with pytest.raises(HypervisorError, match=r"Domain 99 \(guest\) with UUID .* already exists"):
-        restorer.start(INFO, guest.replica, paused=False)
+        restorer.start(INFO, guest.replica)
     assert xen.get(UUID) is None, "ours is gone"
     assert len(xen.foreign) == 1
 
@@ -166,7 +159,7 @@ def test_running_domain_with_incoming_file_is_kept(xen: FakeDomains, guest: Gues
     restorer._incoming_files.write(UUID)
     xen.put(UUID, domid=3, name="guest", pauses=0)
     with pytest.raises(HypervisorError, match="already exists"):
-        restorer.start(INFO, guest.replica, paused=False)
+        restorer.start(INFO, guest.replica)
     assert runs(xen)
 
 
@@ -179,7 +172,7 @@ def test_domain_of_running_secondary_process_is_kept(
     path = xen.folder / "incoming" / f"incoming-{UUID}.json"
     path.write_text(json.dumps({"uuid": UUID, "by": asdict(identify(os.getppid())), "builder": None}))
     with pytest.raises(HypervisorError, match="already exists"):
-        make().start(INFO, guest.replica, paused=False)
+        make().start(INFO, guest.replica)
     assert xen.get(UUID) is not None
 
 
@@ -192,7 +185,7 @@ def test_earlier_xl_is_killed_before_new_xl_starts(
     path = xen.folder / "incoming" / f"incoming-{UUID}.json"
     path.write_text(json.dumps({"uuid": UUID, "by": asdict(gone), "builder": asdict(identify(old_xl.pid))}))
     guest.run()
-    make().start(INFO, guest.replica, paused=False)
+    make().start(INFO, guest.replica)
     assert old_xl.wait(PATIENCE) == -signal.SIGKILL
     assert runs(xen)
 
@@ -204,7 +197,7 @@ def test_process_that_reuses_pid_of_dead_xl_is_not_killed(
     guest.run()
     restorer = make()
     restorer._incoming_files.write(UUID, was)
-    restorer.start(INFO, guest.replica, paused=False)
+    restorer.start(INFO, guest.replica)
     assert old_xl.poll() is None
 
 
@@ -217,7 +210,7 @@ def test_earlier_xl_of_running_guest_is_not_killed(
     restorer._incoming_files.write(UUID, identify(old_xl.pid))
     xen.put(UUID, domid=3, name="guest", pauses=0)
     with pytest.raises(HypervisorError, match="already exists"):
-        restorer.start(INFO, guest.replica, paused=False)
+        restorer.start(INFO, guest.replica)
     assert old_xl.poll() is None
     assert restorer._incoming_files.builder(UUID) == identify(old_xl.pid)
 
@@ -253,7 +246,7 @@ def test_xl_death_raises_alarm_and_restarts_xl_after_delay(
     clock.now += 2
     restorer.committed(guest.replica)
     until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm again")
-    restorer.start(INFO, guest.replica, paused=False)
+    restorer.start(INFO, guest.replica)
     assert_restored(xen, guest)
 
 
@@ -309,7 +302,7 @@ def test_start_with_lost_xl_rebuilds_from_image(
     first = (xen.get(UUID) or {}).get("xl")
     (xen.folder / "faults" / fault).unlink()
     restorer._limits = PATIENT  # for the next xl
-    restorer.start(INFO, guest.replica, paused=False)
+    restorer.start(INFO, guest.replica)
     domain = xen.the(UUID)
     assert domain["xl"] != first
     assert runs(xen)
@@ -321,11 +314,11 @@ def test_xl_that_does_not_finish_is_replaced(xen: FakeDomains, guest: Guest, mak
     xen.inject("no-finish")
     warm_up(restorer, guest)
     with pytest.raises(HypervisorError, match=r"did not finish the domain within 2 s"):
-        restorer.start(INFO, guest.replica, paused=False)
+        restorer.start(INFO, guest.replica)
     assert xen.get(UUID) is None
     (xen.folder / "faults" / "no-finish").unlink()
     restorer._limits = PATIENT
-    restorer.start(INFO, guest.replica, paused=False)
+    restorer.start(INFO, guest.replica)
     assert_restored(xen, guest)
 
 
@@ -344,7 +337,7 @@ def test_xl_startup_failure_is_reported(
     guest.run()
     limits = {"mute": SHORT_BANNER, "no-domain": SHORT_DOMAIN}.get(fault, PATIENT)
     with pytest.raises(HypervisorError, match=message):
-        make(limits).start(INFO, guest.replica, paused=False)
+        make(limits).start(INFO, guest.replica)
     assert xen.get(UUID) is None
 
 
@@ -354,4 +347,4 @@ def test_start_without_xl_names_package(
     monkeypatch.setenv("PATH", "/nonexistent")
     guest.run()
     with pytest.raises(HypervisorError, match="Install xen-utils"):
-        make().start(INFO, guest.replica, paused=False)
+        make().start(INFO, guest.replica)
