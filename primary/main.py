@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import native
-from checkpointd.daemon import logs, malloc, systemd
+from checkpointd.daemon import logs, malloc, requests, systemd
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE, PrimaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
@@ -428,11 +428,11 @@ def _run_engine(
         metrics=metrics.text,
         ready=engine.not_ready,
         commands={
-            "status": engine.status,
-            "standalone": engine.standalone,
-            "resize": engine.resize,
-            "detach": engine.detach,
-            "switchover": engine.switchover,
+            requests.Status: engine.status,
+            requests.Standalone: engine.standalone,
+            requests.Resize: engine.resize,
+            requests.Detach: engine.detach,
+            requests.Switchover: engine.switchover,
         },
     )
     stop.serving(engine.stop)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus
@@ -25,14 +26,14 @@ def hand_over(primary: DaemonEntry) -> None:
 
     Raises OwnershipError if the guest stays on this host, and DaemonError if the primary exits or does not respond.
     """
-    send_command(primary, "switchover")
+    send_command(primary, requests.Switchover())
     while switchover_status(primary).state != PrimaryState.HANDED_OVER:
         time.sleep(POLL)
 
 
 def switchover_status(primary: DaemonEntry) -> PrimaryStatus:
     """Query a primary during a switchover. Raises as hand_over() does."""
-    status = codec.decode(PrimaryStatus, send_command(primary, "status"), lenient=True)
+    status = codec.decode(PrimaryStatus, send_command(primary, requests.Status()), lenient=True)
     if status.switching or (status.state == PrimaryState.STOPPED and not status.switchover_problem):
         return status
     raise OwnershipError(str(status.switchover_problem or problems.switchover_failed(_ENGINE_REPLACED)))

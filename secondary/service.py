@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
+from checkpointd.daemon import requests
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
@@ -227,7 +228,7 @@ class SecondaryService:
             if each.not_ready
         ]
 
-    def commands(self) -> dict[str, Callable[..., Any]]:
+    def commands(self) -> requests.Handlers:
         """Return the handlers of the control socket, by command."""
 
         def reported(handler: Callable[..., Any]) -> Callable[..., Any]:
@@ -242,18 +243,18 @@ class SecondaryService:
 
             return run
 
-        handlers: dict[str, Callable[..., Any]] = {
-            "failover": self.failover,
-            "evict": self.evict,
-            "claim": self.claim,
-            "promote": self.promote,
-            "cancel_promotion": self.cancel_promotion,
-            "drop_replica": self.drop_replica,
-            "quiesce": self.quiesce,
-            "renew-quiesce": self.renew_quiesce,
-            "unquiesce": self.unquiesce,
+        handlers: requests.Handlers = {
+            requests.Failover: self.failover,
+            requests.Evict: self.evict,
+            requests.Claim: self.claim,
+            requests.Promote: self.promote,
+            requests.CancelPromotion: self.cancel_promotion,
+            requests.DropReplica: self.drop_replica,
+            requests.Quiesce: self.quiesce,
+            requests.RenewQuiesce: self.renew_quiesce,
+            requests.Unquiesce: self.unquiesce,
         }
-        return {"status": self.status, **{name: reported(handler) for name, handler in handlers.items()}}
+        return {requests.Status: self.status, **{name: reported(handler) for name, handler in handlers.items()}}
 
     def failover(self, guest: str) -> None:
         """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
 
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import PROTECTED_STATES, GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import start_rules
@@ -132,7 +132,7 @@ def query(entry: registry.DaemonEntry) -> DaemonStatus:
     """Query one daemon. A failure is returned in `error`."""
     daemon = DaemonStatus(**asdict(entry))
     try:
-        reply = send_command(entry, "status")
+        reply = send_command(entry, requests.Status())
         if entry.role == "primary":
             primary = codec.decode(PrimaryStatus, reply, lenient=True)
             return replace(daemon, unsafe=primary.unsafe, domains=(primary,))

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from checkpointd.admin import daemons, ownership_overrides
+from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
@@ -40,13 +41,13 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
         )
     if secondary:
         reason = "an operator is starting the guest from its disks"
-        send_command(secondary, "evict", guest=guest.record.uuid, reason=reason, replica=False)
+        send_command(secondary, requests.Evict(guest=guest.record.uuid, reason=reason, replica=False))
     return ownership_overrides.promote_disks(guest, run_dir)
 
 
 def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership_overrides.OverrideReport:
     now = time.time()
-    send_command(secondary, "failover", guest=replica.uuid)
+    send_command(secondary, requests.Failover(guest=replica.uuid))
     acked = None if replica.epoch_age_ns is None else now - replica.epoch_age_ns / SECOND
     data = f"memory and disks of epoch {replica.committed_epoch}, {ownership_overrides.age(acked)}"
     if replica.copy_to_promote == "secondary-vm":
@@ -89,7 +90,7 @@ def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_
             f"The primary of {status.name} is not waiting for a lost secondary (state {status.state}). Nothing was "
             "changed. To end the protection, stop the primary."
         )
-    idle_ns = send_command(primary, "standalone", guest=status.uuid)
+    idle_ns = send_command(primary, requests.Standalone(guest=status.uuid))
     period = f"for {idle_ns // SECOND} s" if idle_ns else "since this primary was started"
     report = ownership_overrides.OverrideReport(
         f"{status.name} continues here, unprotected until a secondary is reachable again",
@@ -117,7 +118,7 @@ class DiscardPlan:
     def execute(self) -> None:
         if self.secondary:
             reason = "an operator has discarded it"
-            send_command(self.secondary, "evict", guest=self.guest.record.uuid, reason=reason, replica=True)
+            send_command(self.secondary, requests.Evict(guest=self.guest.record.uuid, reason=reason, replica=True))
         ownership_overrides.discard(self.guest)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.admin import daemons
-from checkpointd.daemon import history
+from checkpointd.daemon import history, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus
@@ -53,7 +53,7 @@ def switchover(run_dir: Path, guest: str, to: str | None) -> str:
             f"to {to} first."
         )
     began = time.time()
-    send_command(primary, "switchover")
+    send_command(primary, requests.Switchover())
     _await_exit(state_dir, primary, status)
     last = history.last_of("primary", state_dir).get(status.uuid)
     if last is None or last.time < began or last.code != problems.switched_over(None).code:

@@ -114,11 +114,11 @@ def run(args: argparse.Namespace) -> int:
         return _join(args)
     membership = Membership.require(args.state_dir)
     with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
-        cluster, timeout = client.store, rpc.TIMEOUT * client.factor
+        cluster = client.store
         if args.cluster_command == "rebuild":
-            return _print_rebuild(rebuild.rebuild(cluster, client.rpc, timeout))
+            return _print_rebuild(rebuild.rebuild(cluster, client.rpc))
         if args.cluster_command == "remove":
-            hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host], timeout)))
+            hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host])))
             print(f"{args.host} was removed from the cluster.")
             return 0
         hosts.leave(

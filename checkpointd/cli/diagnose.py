@@ -25,7 +25,7 @@ from typing import Final
 from checkpointd import __version__
 from checkpointd.admin import daemons
 from checkpointd.cli import arguments
-from checkpointd.daemon import fence_tables, history, paths, registry
+from checkpointd.daemon import fence_tables, history, paths, registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.units import BadValueError, format_size
 from checkpointd.util import codec
@@ -256,7 +256,7 @@ def status(host: HostPaths) -> str:
 def cluster(host: HostPaths) -> str:
     """Return the membership and the agent's view. The certificates and their keys are not read."""
     entry = registry.agent(host.run_dir)
-    view = json.dumps(send_command(entry, "status"), indent=1) if entry else "not running"
+    view = json.dumps(send_command(entry, requests.Status()), indent=1) if entry else "not running"
     return "\n".join([*_texts(host.state_dir, ["cluster/membership.json"]), f"agent: {view}"]) + "\n"
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.admin import daemons
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
@@ -41,16 +41,16 @@ def quiesce(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) 
     if found is None:
         raise StateError(f"No secondary on this host has a replica of {guest}. See `checkpointd status`.")
     entry, uuid = found[0], found[1].uuid
-    quiesced = send_command(entry, "quiesce", guest=uuid, timeout_ns=timeout_ns)
+    quiesced = send_command(entry, requests.Quiesce(guest=uuid, timeout_ns=timeout_ns))
     token = quiesced["token"]
     try:
-        code = _run(command, lambda: send_command(entry, "renew-quiesce", guest=uuid, token=token))
+        code = _run(command, lambda: send_command(entry, requests.RenewQuiesce(guest=uuid, token=token)))
     except BaseException:
         with suppress(CheckpointdError):  # the lease expires
-            send_command(entry, "unquiesce", guest=uuid, token=token)
+            send_command(entry, requests.Unquiesce(guest=uuid, token=token))
         raise
     try:
-        send_command(entry, "unquiesce", guest=uuid, token=token)
+        send_command(entry, requests.Unquiesce(guest=uuid, token=token))
     except DaemonError as error:
         raise DaemonError(f"{error} The snapshot may be inconsistent. Delete it, and retry.") from error
     # Not on stdout, which may carry the backup itself.
@@ -103,7 +103,7 @@ def resize(run_dir: Path, guest: str) -> int:
         disks.grow(run_dir, uuid)
     else:
         _require_capacity(primary[0], wanted)
-        send_command(primary[0], "resize")
+        send_command(primary[0], requests.Resize())
         if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
             raise DaemonError(
                 f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. Find the cause with "
@@ -121,7 +121,7 @@ def _require_capacity(primary: registry.DaemonEntry, wanted: Mapping[str, int]) 
     short: dict[str, int] = {}
 
     def fits() -> bool:
-        there = codec.decode(PrimaryStatus, send_command(primary, "status"), lenient=True).secondary_volumes
+        there = codec.decode(PrimaryStatus, send_command(primary, requests.Status()), lenient=True).secondary_volumes
         short.clear()
         short.update({disk: size for disk, size in there.items() if size < wanted.get(disk, 0)})
         return not short

@@ -1,37 +1,29 @@
 """Requests between the hosts of a cluster: JSON over ZeroMQ CURVE, to the agent's port.
 
-A connection carries one request at a time. Each request and each reply is one message:
-
-  {"method": "report", "arguments": {}}
-  {"result": ...}  or  {"error": MESSAGE, "exit_code": NUMBER}
-
-Hosts of adjacent releases call each other, so unknown members and arguments are ignored, and a new argument needs a
-default. A request that has timed out may still be executed.
+A connection carries one request at a time. Each request and each reply is one message (daemon/requests.py).
 """
 
 from __future__ import annotations
 
-import inspect
-import json
 import logging
 import math
 import queue
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 import zmq
 
-from checkpointd import __version__
+from checkpointd.cluster import requests
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.schema import Host
-from checkpointd.daemon.control import ERROR_CLASSES
+from checkpointd.daemon.requests import Dispatcher, Handlers, Reply, Request, decode_reply, encode, encode_error
 from checkpointd.ha.term import HostId
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, UsageError, WireError
+from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, WireError
 from checkpointd.util.wake import Wake
 from checkpointd.wire import sockets
 from checkpointd.wire.keys import KeyPair
@@ -39,7 +31,6 @@ from checkpointd.wire.zap import Authenticator
 
 log = logging.getLogger(__name__)
 
-TIMEOUT: Final = 5.0  # s; the default wait for a reply, which allows for an overloaded host
 MESSAGE_MAX: Final = 16 << 20  # bytes; the specs of a thousand guests take a few MiB
 CALLS_MAX: Final = 64  # slow handlers that may run at a time; each takes a thread
 IDLE_MAX: Final = 2  # connections kept per host: one for the poll and one for wake-ups
@@ -75,23 +66,22 @@ class _ClusterKeys:
 class RpcServer(Closing):
     """Serves `handlers` to this host and to the hosts given to set_hosts(), until close().
 
-    A handler gets the request's arguments as keywords, undecoded, and returns a value for util.codec. Its
-    CheckpointdError is passed to the caller. The methods in `fast` must not block, and run in the server's thread. Each
-    other call runs in a separate thread. `on_fatal` is called if the server cannot continue.
+    The handlers of the requests in `fast` must not block, and run in the server's thread. Each other call runs in a
+    separate thread. `on_fatal` is called if the server cannot continue.
     """
 
     def __init__(
         self,
-        handlers: Mapping[str, Callable[..., Any]],
+        handlers: Handlers,
         keys: KeyPair,
         address: str,
         port: int,
         *,
-        fast: Collection[str] = (),
+        fast: Collection[type[Request[Any]]] = (),
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         """Raises WireError if the port is not available."""
-        self._handlers = {name: (call, inspect.signature(call)) for name, call in handlers.items()}
+        self._dispatcher = Dispatcher(handlers, ClusterError)
         self._fast = fast
         self._on_fatal = on_fatal
         self._own = keys.public
@@ -145,34 +135,17 @@ class RpcServer(Closing):
         try:
             if str(last.get("User-Id")).encode() not in self._callers.keys:
                 raise ClusterError("The calling host is no longer in the cluster. Run `checkpointd cluster leave`.")
-            method, call = self._parse(last.bytes)
-            if method in self._fast:
-                self._send(route, _execute(call))
+            request = self._dispatcher.decode(last.bytes)
+            if type(request) in self._fast:
+                self._send(route, self._dispatcher.execute(request))
             else:
-                self._start(route, call)
+                self._start(route, request)
         except CheckpointdError as error:
-            self._send(route, _error_reply(error))
+            self._send(route, encode_error(error))
 
-    def _parse(self, message: bytes) -> tuple[str, Callable[[], object]]:
-        try:
-            request = codec.parse(message)
-            method, arguments = str(request["method"]), dict(request.get("arguments", {}))
-        except (ValueError, TypeError, KeyError):
-            raise UsageError('Malformed request. Expected {"method": NAME, "arguments": {...}}.') from None
-        mismatch = f"This agent is checkpointd {__version__}. Upgrade the hosts to the same release."
-        if method not in self._handlers:
-            raise UsageError(f"Unknown method {codec.one_line(method, 64)!r}. {mismatch}")
-        handler, signature = self._handlers[method]
-        known = {name: value for name, value in arguments.items() if name in signature.parameters}
-        try:
-            signature.bind(**known)
-        except TypeError as error:
-            raise UsageError(f"Invalid arguments for the method {method!r}: {error}. {mismatch}") from None
-        return method, lambda: handler(**known)
-
-    def _start(self, route: bytes, call: Callable[[], object]) -> None:
+    def _start(self, route: bytes, request: Request[Any]) -> None:
         def run() -> None:
-            reply = _execute(call)
+            reply = self._dispatcher.execute(request)
             self._slots.release()
             self._replies.put((route, reply))
             self._wake.set()
@@ -185,30 +158,12 @@ class RpcServer(Closing):
         raise ClusterError("The agent has too many unfinished requests. Check the load of its host, and retry.")
 
     def _send(self, route: bytes, reply: bytes) -> None:
+        if len(reply) > MESSAGE_MAX:
+            reply = encode_error(
+                ClusterError(f"The reply exceeds {MESSAGE_MAX >> 20} MiB. Run the command on that host.")
+            )
         with suppress(zmq.ZMQError):  # the caller has timed out, or does not read its replies
             self._socket.send_multipart([route, reply], zmq.NOBLOCK)
-
-
-def _execute(call: Callable[[], object]) -> bytes:
-    try:
-        reply = codec.dumps({"result": call()})
-    except CheckpointdError as error:
-        return _error_reply(error)
-    except codec.CodecError as error:
-        return _error_reply(UsageError(f"Invalid argument: {error}. Upgrade the hosts to the same release."))
-    except Exception:
-        log.exception(
-            "A request from another host failed with an internal error. The agent keeps running. Report this as a "
-            "bug, with the output of `checkpointd diagnose`."
-        )
-        return _error_reply(ClusterError("The request failed with an internal error. See the log of that agent."))
-    if len(reply) > MESSAGE_MAX:
-        return _error_reply(ClusterError(f"The reply exceeds {MESSAGE_MAX >> 20} MiB. Run the command on that host."))
-    return reply
-
-
-def _error_reply(error: CheckpointdError) -> bytes:
-    return codec.dumps({"error": str(error), "exit_code": error.exit_code})
 
 
 # -------------------------------------------------------------------- client
@@ -245,7 +200,9 @@ class _Connection:
 class RpcClient(Closing):
     """Calls the agents of a cluster with this host's key. Thread-safe; calls do not wait for each other."""
 
-    def __init__(self, keys: KeyPair) -> None:
+    def __init__(self, keys: KeyPair, timeout_factor: int = 1) -> None:
+        """`timeout_factor` multiplies the timeout of each request."""
+        self._factor = timeout_factor
         self._keys = keys
         self._context = sockets.new_context()
         self._context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
@@ -255,20 +212,21 @@ class RpcClient(Closing):
         self._interrupt = Wake()  # set by close()
         self._calls = 0  # in progress
 
-    def call(self, host: Host, method: str, /, *, timeout: float = TIMEOUT, **arguments: object) -> Any:
-        """Return the result as JSON values. Raises the handler's CheckpointdError, or ClusterError if the agent is
-        unreachable or has not replied within `timeout` seconds.
+    def call(self, host: Host, request: Request[Reply], timeout: float | None = None) -> Reply:
+        """Return the result. Raises the handler's CheckpointdError, or ClusterError if the agent is
+        unreachable or has not replied in time. `timeout`, in seconds, replaces that of the request.
         """
-        (result,) = self.call_all([host], method, timeout=timeout, **arguments).values()
+        (result,) = self.call_all([host], request, timeout).values()
         if isinstance(result, CheckpointdError):
             raise result
         return result
 
     def call_all(
-        self, hosts: Iterable[Host], method: str, /, *, timeout: float = TIMEOUT, **arguments: object
-    ) -> dict[HostId, Any]:
+        self, hosts: Iterable[Host], request: Request[Reply], timeout: float | None = None
+    ) -> dict[HostId, Reply | CheckpointdError]:
         """Call the hosts concurrently. Return for each its result, or the CheckpointdError that call() would raise."""
-        request = codec.dumps({"method": method, "arguments": arguments})
+        timeout = request.timeout * self._factor if timeout is None else timeout
+        message = encode(request)
         deadline = time.monotonic() + timeout
         results: dict[HostId, Any] = {}
         pending: dict[_Connection, Host] = {}
@@ -284,8 +242,8 @@ class RpcClient(Closing):
                     results[host.id] = _unavailable(host, f"cannot be called ({error.__cause__ or error}).")
                     continue
                 pending[connection] = host
-                connection.unsent = request
-            while pending and self._exchange(pending, results, deadline):
+                connection.unsent = message
+            while pending and self._exchange(request, pending, results, deadline):
                 pass
         finally:
             for connection in pending:
@@ -298,7 +256,9 @@ class RpcClient(Closing):
             host.id: _unavailable(host, _INTERRUPTED if self._closed else late) for host in pending.values()
         }
 
-    def _exchange(self, pending: dict[_Connection, Host], results: dict[HostId, Any], deadline: float) -> bool:
+    def _exchange(
+        self, request: Request[Any], pending: dict[_Connection, Host], results: dict[HostId, Any], deadline: float
+    ) -> bool:
         """Wait for an event, and move the finished calls to `results`. Return False at the deadline, or after
         close().
         """
@@ -311,7 +271,7 @@ class RpcClient(Closing):
         ready = dict(poller.poll(math.ceil(max(deadline - time.monotonic(), 0) * 1000)))
         for connection, host in list(pending.items()):
             if ready.get(connection.socket, 0) & zmq.POLLIN:
-                results[host.id] = _result(host, connection.socket.recv_multipart()[-1])
+                results[host.id] = _result(host, request, connection.socket.recv_multipart()[-1])
                 del pending[connection]
                 self._release(connection)
             elif connection.monitor in ready:
@@ -361,20 +321,19 @@ def _unavailable(host: Host, reason: str) -> ClusterError:
     return ClusterError(f"The agent of {host.name} ({_endpoint(host).address(_TRAFFIC)}) {reason}")
 
 
-def _result(host: Host, message: bytes) -> Any:
+def _result(host: Host, request: Request[Reply], message: bytes) -> Reply | CheckpointdError:
     try:
-        reply = json.loads(message)
-        if "error" in reply:
-            return ERROR_CLASSES.get(reply.get("exit_code"), ClusterError)(str(reply["error"]))
-        return reply["result"]
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return decode_reply(request, message)
+    except CheckpointdError as error:
+        return error
+    except ValueError:
         return _unavailable(host, "has sent a malformed reply. Upgrade the hosts to the same release.")
 
 
-def fetch_reports(client: RpcClient, hosts: Iterable[Host], timeout: float = TIMEOUT) -> dict[HostId, HostReport]:
-    """Return the reports of those hosts that send a valid one within `timeout` seconds."""
+def fetch_reports(client: RpcClient, hosts: Iterable[Host], timeout: float | None = None) -> dict[HostId, HostReport]:
+    """Return the reports of those hosts that send a valid one in time. `timeout`: see RpcClient.call()."""
     reports = {}
-    for host, result in client.call_all(hosts, "report", timeout=timeout).items():
+    for host, result in client.call_all(hosts, requests.Report(), timeout).items():
         with suppress(codec.CodecError):  # also raised if the result is an error
             reports[host] = codec.decode(HostReport, result, lenient=True)
     return reports

@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from checkpointd.daemon import signals
+from checkpointd.daemon import requests, signals
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.daemon.registry import Registration
+from checkpointd.daemon.requests import Handlers
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import DaemonOptions
@@ -54,7 +55,7 @@ def serve(
     domid: int | None,
     metrics: Callable[[], str],
     ready: Callable[[], list[str]],
-    commands: dict[str, Callable[..., Any]],
+    commands: Handlers,
 ) -> None:
     """Accept commands, serve HTTP, and list this daemon in the run directory, until `stack` ends.
 
@@ -71,7 +72,7 @@ def serve(
         url = stack.enter_context(server).url
         log.info("Serving metrics at %s", url)
         break
-    commands = {**commands, "metrics": metrics}
+    commands = {**commands, requests.Metrics: metrics}
     socket = stack.enter_context(ControlServer(options.run_dir, f"{role}-{ident}", commands)).path
     state_dir = str(options.state_dir.absolute())
     stack.enter_context(

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.paths import RUN_VARIABLE
 from checkpointd.util.closing import Closing
@@ -230,7 +230,7 @@ class Rig(Closing):
         """Yield the status of each daemon of that role that answers."""
         for entry in self.entries(role):
             with suppress(CheckpointdError):
-                yield send_command(entry, "status")
+                yield send_command(entry, requests.Status())
 
     def entries(self, role: str) -> list[registry.DaemonEntry]:
         """Return the daemons of that role, as the run directory lists them."""

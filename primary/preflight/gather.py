@@ -15,7 +15,7 @@ from pathlib import Path
 
 import checkpointd
 from checkpointd import native
-from checkpointd.daemon import control, registry
+from checkpointd.daemon import control, registry, requests
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
@@ -152,7 +152,7 @@ def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> Engine
     with suppress(CheckpointdError, codec.CodecError):
         for entry in registry.running(run_dir):
             if (entry.role, entry.id, entry.domid) == ("primary", info.uuid, info.domid):
-                status = codec.decode(PrimaryStatus, control.send_command(entry, "status"), lenient=True)
+                status = codec.decode(PrimaryStatus, control.send_command(entry, requests.Status()), lenient=True)
                 return replace(engine, pid=entry.pid, secondary=status.secondary, problem=status.not_ready)
     return engine
 

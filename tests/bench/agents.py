@@ -21,7 +21,7 @@ from checkpointd.admin.bench.results import Goal, Measurement, Spread
 from checkpointd.admin.bench.runner import Size
 from checkpointd.cluster.schema import Guest, Host
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.control import send_command
 from checkpointd.ha.term import Cause, TermRecord
@@ -118,7 +118,7 @@ def _protected(run_dirs: Sequence[Path]) -> int:
     count = 0
     for entry in filter(None, map(registry.agent, run_dirs)):
         with suppress(DaemonError):  # it was killed, or the machine is overloaded
-            status: dict[str, Any] = send_command(entry, "status") or {}
+            status: dict[str, Any] = send_command(entry, requests.Status()) or {}
             guests = (status.get("report") or {}).get("guests", {}).values()
             count += sum(bool(guest["engine"]) and guest["engine"]["state"] == "protected" for guest in guests)
     return count

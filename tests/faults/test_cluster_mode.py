@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
+from checkpointd.daemon import requests
 from checkpointd.daemon.agent_wake import WakeListener
 from checkpointd.daemon.control import send_command
 from checkpointd.ha import permits
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.util import codec
 from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.rig import PATIENCE, Daemon, Rig
@@ -55,8 +55,8 @@ class Member(Host):
         options = "--no-metrics", "--interval=20ms", "--heartbeat=50ms"
         return self.start("primary", "primary", *selection, *options, *arguments)
 
-    def command(self, role: str, name: str, **arguments: Any) -> Any:
-        return send_command(self.entries(role)[0], name, **arguments)
+    def command(self, role: str, request: requests.Request[Any]) -> Any:
+        return send_command(self.entries(role)[0], request)
 
     def replica(self) -> dict[str, Any]:
         return next(iter(self.status("secondary").get("domains", ())), {})
@@ -72,13 +72,13 @@ class Member(Host):
 
     def claim(self, term: int) -> None:
         self.lose_peer()
-        self.command("secondary", "claim", guest=UUID, term=term)
+        self.command("secondary", requests.Claim(guest=UUID, term=term))
 
     def promote(self, record: TermRecord) -> None:
-        self.command("secondary", "promote", guest=UUID, record=codec.encode(record))
+        self.command("secondary", requests.Promote(guest=UUID, record=record))
 
     def detach(self, engine: Daemon) -> None:
-        self.command("primary", "detach")
+        self.command("primary", requests.Detach())
         assert engine.wait() == 0, engine.tail()
 
     def is_blocked(self) -> bool:
@@ -135,12 +135,12 @@ def test_guest_moves_there_and_back_and_there_without_restart_of_secondaries(clu
     beta.await_replica("active")
     assert beta.read() == "one"
     with pytest.raises(OwnershipError, match="may have run"):
-        beta.command("secondary", "cancel_promotion", guest=UUID)
+        beta.command("secondary", requests.CancelPromotion(guest=UUID))
 
     for old, new, value in ((beta, alpha, "two"), (alpha, beta, "three")):
         engine = cluster.protect(old, new)
         old.write(value)
-        old.command("primary", "switchover")
+        old.command("primary", requests.Switchover())
         new.await_replica("claimed")
         assert new.replica()["handover"]
         new.promote(cluster.compare_and_swap(new, None, Cause.SWITCHOVER))
@@ -178,7 +178,7 @@ def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_bra
     alpha.detach(engine)
     assert alpha.is_blocked()
 
-    beta.command("secondary", "cancel_promotion", guest=UUID)
+    beta.command("secondary", requests.CancelPromotion(guest=UUID))
     assert beta.replica()["state"] == "invalidated"
     assert beta.record.never_ran
     assert not permits.is_permitted(beta.records, beta.run_dir, beta.record)
@@ -242,7 +242,9 @@ def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None
 
     def cancelled() -> bool:
         try:
-            return beta.replica()["state"] == "failed" and not beta.command("secondary", "cancel_promotion", guest=UUID)
+            return beta.replica()["state"] == "failed" and not beta.command(
+                "secondary", requests.CancelPromotion(guest=UUID)
+            )
         except OwnershipError:  # the next attempt has begun
             return False
 
@@ -312,8 +314,8 @@ def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluste
     alpha.run_secondary()
     alpha.promote(cluster.record)
     alpha.await_replica("failed")
-    alpha.command("secondary", "cancel_promotion", guest=UUID)
+    alpha.command("secondary", requests.CancelPromotion(guest=UUID))
     alpha.adopt(cluster.compare_and_swap(alpha, None, Cause.BOOT))
-    alpha.command("secondary", "drop_replica", guest=UUID, term=cluster.record.term)
+    alpha.command("secondary", requests.DropReplica(guest=UUID, term=cluster.record.term))
     alpha.boot()
     assert alpha.read() == "two"

@@ -18,7 +18,7 @@ import pytest
 
 from checkpointd.admin.daemons import blocked_guests
 from checkpointd.cluster.agent.metrics import AgentMetrics
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
@@ -221,7 +221,7 @@ def test_standalone_after_secondary_loss_releases_output(site: Site) -> None:
     site.client("user").set("key", "before")
     (entry,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
     with pytest.raises(FenceError, match="is reachable, so its host is running"):
-        send_command(entry, "standalone", guest=site.info.uuid)
+        send_command(entry, requests.Standalone(guest=site.info.uuid))
     secondary.kill()
     expire(primary, "disconnected")
     until(lambda: _accepts_standalone(entry, site.info), "the acceptance of the override")
@@ -232,7 +232,7 @@ def test_standalone_after_secondary_loss_releases_output(site: Site) -> None:
 
 def _accepts_standalone(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
     try:
-        return bool(send_command(entry, "standalone", guest=guest.uuid))
+        return bool(send_command(entry, requests.Standalone(guest=guest.uuid)))
     except FenceError:
         return False
 
@@ -497,7 +497,7 @@ def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path:
             rig.guest_is_up(rig.guest(DOMID, "--namespace", namespace, "--name", f"of-{namespace}"))
             rig.primary(DOMID, "--namespace", namespace).state("protected")
         engines = [entry for entry in registry.running(rig.run_dir) if entry.role == "primary"]
-        assert {send_command(entry, "status")["domain"] for entry in engines} == {"of-primary", "of-secondary"}
+        assert {send_command(entry, requests.Status())["domain"] for entry in engines} == {"of-primary", "of-secondary"}
 
 
 @pytest.mark.slow

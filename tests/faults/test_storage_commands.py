@@ -12,7 +12,7 @@ import pytest
 
 from checkpointd.admin.daemons import guests_of, query_all
 from checkpointd.cli.main import main
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.capture import resize
 from checkpointd.util import codec
@@ -85,7 +85,7 @@ def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_sessi
     assert site.disk("resize") == VolumeSizeError.exit_code
     assert site.status()["since"] == since
     (primary,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
-    send_command(primary, "resize")
+    send_command(primary, requests.Resize())
     until(lambda: (now := site.status()).get("state") == "protected" and now["since"] > since, "a new session")
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
@@ -93,7 +94,7 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
         primary = source.protect(target)
         primary.state("protected")
         client.incr("n")
-        send_command(source.entries("primary")[0], "switchover")
+        send_command(source.entries("primary")[0], requests.Switchover())
         secondary.wait()
         assert primary.stop() == 1
         if restart:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from checkpointd.cluster import etcd, rpc
+from checkpointd.cluster import etcd, requests, rpc
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, Desired, Host
@@ -24,11 +24,10 @@ from checkpointd.daemon.status import GuestStatus, PrimaryStatus, SecondaryStatu
 from checkpointd.ha.term import HostId
 from checkpointd.util import codec, selector
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError
+from checkpointd.util.errors import CheckpointdError, ClusterError, NoSuchDomainError, UsageError
 from checkpointd.wire.keys import KeyStore
 
 TIMEOUT: Final = 2.0  # s until a host counts as down; an agent replies within milliseconds
-WAKE_TIMEOUT: Final = 0.5  # s; an agent that misses the wake-up polls etcd
 UNCHANGED: Final = "Nothing was changed."
 
 
@@ -128,7 +127,7 @@ class ClusterClient(Closing):
         self._timeout = TIMEOUT * self.factor
         keys = KeyStore(membership.state_dir / "keys").own()
         self.store = ClusterStore(membership, patience=patience * self.factor, timeout=etcd.TIMEOUT * self.factor)
-        self.rpc = rpc.RpcClient(keys)
+        self.rpc = rpc.RpcClient(keys, self.factor)
 
     def close(self) -> None:
         self.rpc.close()
@@ -157,34 +156,31 @@ class ClusterClient(Closing):
 
     def history(self, hosts: Collection[Host], guest: str | None = None) -> History:
         """Merge the events of these hosts, by their clocks. `guest`: only those of this name or UUID."""
-        results = self.rpc.call_all(hosts, "history", timeout=self._timeout, guest=guest)
+        results = self.rpc.call_all(hosts, requests.History(guest), self._timeout)
         events, missing = [], []
         for host in hosts:
-            try:
-                events += [
-                    (host.name, each) for each in codec.decode(list[StateChange], results[host.id], lenient=True)
-                ]
-            except codec.CodecError:  # also raised if the result is an error
+            if isinstance(result := results[host.id], CheckpointdError):
                 missing.append(host.name)
+            else:
+                events += [(host.name, each) for each in result]
         return History(sorted(events, key=lambda event: event[1].time), sorted(missing))
 
     def wake(self, hosts: Iterable[Host]) -> None:
         """Have these agents read etcd now. Failures are ignored."""
-        self.rpc.call_all(hosts, "wake", timeout=WAKE_TIMEOUT * self.factor)
+        self.rpc.call_all(hosts, requests.Wake())
 
     def _query(
         self, hosts: Collection[Host], pool: ThreadPoolExecutor
     ) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
-        statuses = pool.submit(self.rpc.call_all, hosts, "status", timeout=self._timeout)
+        statuses = pool.submit(self.rpc.call_all, hosts, requests.DaemonStatuses(), self._timeout)
         reports = rpc.fetch_reports(self.rpc, hosts, self._timeout)
         return reports, {host: _guest_statuses(reply) for host, reply in statuses.result().items()}
 
     def _merge_copies(self, state: ClusterState, up: Iterable[HostId]) -> ClusterState:
         """Add what the agents have read from etcd since this host's copy was written."""
         hosts = [state.hosts[host] for host in up]
-        for reply in self.rpc.call_all(hosts, "cached_state", timeout=self._timeout).values():
-            with suppress(codec.CodecError):
-                copy = codec.decode(ClusterState, reply, lenient=True)
+        for copy in self.rpc.call_all(hosts, requests.CachedState(), self._timeout).values():
+            if isinstance(copy, ClusterState):
                 later = {
                     uuid: guest
                     for uuid, guest in copy.guests.items()

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Final, Protocol, TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
-from checkpointd.cluster.local.pair_state import PairState
+from checkpointd.cluster import requests
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import Placement
@@ -23,7 +23,7 @@ from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon.units import SECOND, format_duration
 from checkpointd.ha.term import Cause, TermRecord
-from checkpointd.util import codec, selector
+from checkpointd.util import selector
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import (
     CheckpointdError,
@@ -35,13 +35,11 @@ from checkpointd.util.errors import (
     UnsupportedGuestError,
     UsageError,
 )
-from checkpointd.util.problem import Problem
 
 POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
 # s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a
 # problem from before the command takes as long to disappear.
 PATIENCE: Final = 10.0
-SLOW_CALL: Final = 120.0  # s for a request that runs the toolstack or LVM
 # The details of a guest that waits for its turn.
 _QUEUED: Final = ("awaiting-standby", problems.SYNC_QUEUED.code, problems.AWAITING_FAILOVER.code)
 
@@ -159,11 +157,10 @@ class Operations:
         if spec.options.get("mode") != "colo":
             return
         try:
-            reply = self._client.rpc.call(owner, "check_colo", timeout=SLOW_CALL, info=spec.info)
+            problem = self._client.rpc.call(owner, requests.CheckColo(spec.info))
         except CheckpointdError as error:
             raise type(error)(f"Cannot check --mode colo on {owner.name}. {error} {UNCHANGED}") from error
-        if reply is not None:
-            problem = codec.decode(Problem, reply, lenient=True)
+        if problem is not None:
             raise UnsupportedGuestError(f"{spec.name}: {problem.message} {UNCHANGED} {problem.hint}")
 
     def _locate(self, survey: Survey, guest: str) -> tuple[Host, DomainInfo]:
@@ -171,9 +168,9 @@ class Operations:
         local = selector.as_domid(guest) is not None
         hosts = [host for host in survey.hosts_up if not local or host.id == self._client.host]
         found = []
-        for host, result in self._client.rpc.call_all(hosts, "describe_guest", timeout=SLOW_CALL, name=guest).items():
+        for host, result in self._client.rpc.call_all(hosts, requests.DescribeGuest(guest)).items():
             if not isinstance(result, CheckpointdError):
-                found.append((survey.state.hosts[host], codec.decode(DomainInfo, result, lenient=True)))
+                found.append((survey.state.hosts[host], result))
             elif not isinstance(result, NoSuchDomainError):
                 raise type(result)(f"{survey.state.hosts[host].name}: {result}")
         if not found:
@@ -188,12 +185,10 @@ class Operations:
     def _last_pair_term(self, survey: Survey, owner: Host, info: DomainInfo) -> int:
         """Return the highest term that a host has stored for the guest. Raises unless its pair has been dissolved."""
         term = 0
-        for id_, result in self._client.rpc.call_all(
-            survey.hosts_up, "pair_state", timeout=SLOW_CALL, uuid=info.uuid
-        ).items():
+        for id_, result in self._client.rpc.call_all(survey.hosts_up, requests.ReadPairState(info.uuid)).items():
             if isinstance(result, CheckpointdError):
                 raise type(result)(f"{result} {UNCHANGED}")
-            pair, host, name = codec.decode(PairState, result, lenient=True), survey.state.hosts[id_].name, info.name
+            pair, host, name = result, survey.state.hosts[id_].name, info.name
             if pair.managed:
                 raise ClusterError(f"{host} is still removing {name} after `unprotect`. {UNCHANGED} Retry.")
             if id_ == owner.id and pair.obstacle:
@@ -211,12 +206,10 @@ class Operations:
         refusals = []
         for host in [wanted] if wanted else Placement(view).candidates(spec.info.uuid):
             try:
-                reply = self._client.rpc.call(
-                    host, "prepare_standby", timeout=SLOW_CALL, spec=spec, owner=owner, overwrite=overwrite
-                )
-                if reply is None:
+                problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner, overwrite))
+                if problem is None:
                     return host
-                refusals.append(f"{host.name}: {codec.decode(Problem, reply, lenient=True)}")
+                refusals.append(f"{host.name}: {problem}")
             except CheckpointdError as error:
                 refusals.append(f"{host.name}: {error}")
         if not refusals:
@@ -286,7 +279,7 @@ class Operations:
             )
 
     def _purge(self, uuid: str, hosts: list[Host]) -> None:
-        results = self._client.rpc.call_all(hosts, "purge_volumes", timeout=SLOW_CALL, uuid=uuid)
+        results = self._client.rpc.call_all(hosts, requests.PurgeVolumes(uuid))
         failures = []
         for host in sorted(hosts, key=lambda host: host.name):
             if isinstance(result := results[host.id], CheckpointdError):

@@ -99,7 +99,7 @@ def _force(membership: Membership, guest: StoredGuest, run_dir: Path, *, failove
                 f"changed. {obstacle or 'Run `checkpointd cluster rebuild`.'}"
             )
         others = [host for host in state.hosts.values() if host.id != membership.host]
-        reports = rpc.fetch_reports(client.rpc, others, rpc.TIMEOUT * client.factor)
+        reports = rpc.fetch_reports(client.rpc, others)
         _require_no_other_copy(guest, state, reports)
 
         from_replica = failover and guest.is_standby

@@ -11,18 +11,17 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from checkpointd.cluster import etcd, rpc, store
+from checkpointd.cluster import etcd, requests, rpc, store
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host, Identity
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util import codec
-from checkpointd.util.errors import ClusterError
+from checkpointd.util.errors import CheckpointdError, ClusterError
 from checkpointd.util.problem import Problem
 
 _RETRY: Final = "Then repeat `checkpointd cluster rebuild`."
@@ -223,7 +222,7 @@ def _no_spec(uuid: str) -> Problem:
 # -------------------------------------------------------------------- the driver
 
 
-def gather(client: rpc.RpcClient, hosts: Iterable[Host], timeout: float = rpc.TIMEOUT) -> Evidence:
+def gather(client: rpc.RpcClient, hosts: Iterable[Host], timeout: float | None = None) -> Evidence:
     """Query these hosts, and all further ones that their copies name."""
     reports: dict[HostId, HostReport] = {}
     copies: dict[HostId, ClusterState] = {}
@@ -232,15 +231,15 @@ def gather(client: rpc.RpcClient, hosts: Iterable[Host], timeout: float = rpc.TI
     while batch := {host.id: host for host in pending if host not in asked and host.id not in reports}:
         asked.update(batch.values())
         replied = rpc.fetch_reports(client, batch.values(), timeout)
-        for host, reply in client.call_all([batch[host] for host in replied], "cached_state", timeout=timeout).items():
-            with suppress(codec.CodecError):  # also raised if the reply is an error
-                copies[host] = codec.decode(ClusterState | None, reply, lenient=True) or ClusterState()
+        for host, reply in client.call_all([batch[host] for host in replied], requests.CachedState(), timeout).items():
+            if not isinstance(reply, CheckpointdError):
+                copies[host] = reply or ClusterState()
                 reports[host] = replied[host]
                 pending += copies[host].hosts.values()
     return Evidence(reports=reports, copies=copies)
 
 
-def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float = rpc.TIMEOUT) -> Plan | None:
+def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None = None) -> Plan | None:
     """Write the plan(), and return it; None: there was nothing to rebuild. `timeout`: s for each reply of an agent.
 
     Raises ClusterError. The cluster is unfrozen by the last transaction, so an interrupted run can be repeated.
@@ -281,7 +280,7 @@ def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float = rpc.T
     identity = Identity(snapshot.cluster_id, tuple(sorted(earlier - {snapshot.cluster_id})))
     _write(cluster, snapshot, {store.IDENTITY: identity, store.FROZEN: None})
     cluster.read()  # pins the new ID here; each agent does so at its next read
-    client.call_all([host for host in result.hosts.values() if host.id in evidence.reports], "wake", timeout=timeout)
+    client.call_all([host for host in result.hosts.values() if host.id in evidence.reports], requests.Wake(), timeout)
     return result
 
 

@@ -18,11 +18,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from checkpointd.cluster import requests
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
 from checkpointd.cluster.agent.events import EventLog
+from checkpointd.cluster.agent.handlers import BlockingHandlers
 from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.agent.poller import Poller
-from checkpointd.cluster.agent.requests import Requests
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
@@ -32,6 +33,7 @@ from checkpointd.cluster.schema import ClusterState, Drain, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.requests import Handlers
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
@@ -53,7 +55,6 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL: Final = 2.0  # s; bounds the delay after a lost wake-up
 ETCD_RETRY: Final = 0.25  # s between reads without quorum; a failover may be waiting for the end of an election
 PEER_TIMEOUT: Final = 2.0  # s until a peer counts as down; it replies within milliseconds
-PREPARE_TIMEOUT: Final = 60.0  # s for a peer to check a guest and create its volumes
 _STARTED: Final = "agent.started"  # in the run directory: an agent has read etcd since this host booted
 
 
@@ -140,14 +141,14 @@ class Agent(Closing):
                 f"The key in {self._keys.directory} is not the one with which {host.name} has joined the cluster. "
                 f"Run `checkpointd cluster remove {host.name}` on another host and join again."
             )
-        fast: dict[str, Callable[..., Any]] = {"report": self._report, "wake": self._wake}
-        slow = Requests(options, local, lambda: self._cache.state).handlers()
+        fast: Handlers = {requests.Report: self._report, requests.Wake: self._wake}
+        slow = BlockingHandlers(options, local, lambda: self._cache.state).handlers()
         with ExitStack() as stack:
             self._signal = Wake()
             stack.callback(self._signal.close)
-            self._client = stack.enter_context(RpcClient(keys))
+            self._client = stack.enter_context(RpcClient(keys, options.timeout_factor))
             self._server = stack.enter_context(
-                RpcServer(fast | slow, keys, host.address, host.agent_port, fast=fast, on_fatal=self._fail)
+                RpcServer({**fast, **slow}, keys, host.address, host.agent_port, fast=fast, on_fatal=self._fail)
             )
             self._stack = stack.pop_all()
 
@@ -504,9 +505,7 @@ class Agent(Closing):
             case a.Freeze():
                 self._store.freeze(action.reason)
             case a.PrepareStandby(_, spec, host):
-                timeout = PREPARE_TIMEOUT * self._factor
-                reply = self._client.call(host, "prepare_standby", timeout=timeout, spec=spec, owner=self._host)
-                return None if reply is None else codec.decode(Problem, reply, lenient=True)
+                return self._client.call(host, requests.PrepareStandby(spec, self._host))
             case _:
                 return self._local.execute(action)
         return None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import ClusterState
-from checkpointd.daemon import logs, systemd
+from checkpointd.daemon import logs, requests, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
@@ -64,7 +64,7 @@ class _Process:
             domid=None,
             metrics=partial(metrics_of_host, options.run_dir, self.metrics),
             ready=list,
-            commands={"status": self._status},
+            commands={requests.Status: self._status},
         )
 
     def _status(self) -> Any:

@@ -17,7 +17,7 @@ from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
 from checkpointd.cluster.summary import ClusterSummary, GuestState
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import Metrics
 from checkpointd.ha.term import Cause
@@ -154,7 +154,7 @@ def metrics_of_host(run_dir: Path, own: AgentMetrics) -> str:
 
 def _metrics_of(entry: registry.DaemonEntry) -> str | None:
     try:
-        return str(send_command(entry, "metrics"))
+        return send_command(entry, requests.Metrics())
     except CheckpointdError as error:
         log.warning("A daemon's metrics are missing from this scrape, which affects only monitoring. %s", error)
         return None

@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections.abc import Callable
 
+from checkpointd.cluster import requests
 from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient
@@ -57,8 +58,8 @@ class Peer:
         try:
             if self._notify:
                 self._notify = False
-                self._client.call(self.host, "wake", timeout=self._timeout, caller=self._caller)
-            encoded = self._client.call(self.host, "report", timeout=self._timeout, known=self._digest or "")
+                self._client.call(self.host, requests.Wake(self._caller), self._timeout)
+            encoded = self._client.call(self.host, requests.Report(self._digest or ""), self._timeout)
             if encoded is not None:
                 report = codec.decode(HostReport, encoded, lenient=True)
                 self._digest = digest(encoded)

@@ -3,22 +3,11 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass
 
+from checkpointd.cluster.requests import PairState
 from checkpointd.ha.ownership import Copy, Ownership
-from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
-
-
-@serializable
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PairState:
-    """The reply to the request `pair_state`."""
-
-    term: int = 0  # the cluster's first term must be higher
-    managed: bool = False  # this host has not completed an earlier `unprotect`
-    obstacle: Problem | None = None  # why the cluster cannot take this host for the guest's only owner
 
 
 def pair_state(record: Ownership) -> PairState:

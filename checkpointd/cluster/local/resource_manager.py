@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import checkpointd
 from checkpointd.cluster.local import volumes
@@ -30,7 +30,7 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host
-from checkpointd.daemon import options, paths, registry
+from checkpointd.daemon import options, paths, registry, requests
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.control import send_command
@@ -349,12 +349,12 @@ class LocalHost:
         entries = registry.running(self._run_dir)
         return next((entry for entry in entries if entry.role == role and service.uuid in (None, entry.id)), None)
 
-    def _command(self, command: str, uuid: str, **arguments: Any) -> None:
+    def _command(self, request: requests.Request[None]) -> None:
         """Send the secondary a command for one guest. Raises CheckpointdError."""
         entry = self._daemon(SECONDARY)
         if entry is None:
             raise DaemonError("The secondary is not running. The agent starts it, and retries. See its log.")
-        send_command(entry, command, guest=uuid, **arguments)
+        send_command(entry, request)
 
     # ------------------------------------------------------------ actions
 
@@ -403,14 +403,14 @@ class LocalHost:
                 self.hypervisor.resume(self._domain(uuid))
                 self._hold_file(uuid).unlink(missing_ok=True)
             case a.Claim(term=term):
-                self._command("claim", uuid, term=term)
+                self._command(requests.Claim(uuid, term=term))
             case a.Promote(record=record):
                 self._begin_term(uuid, record)
-                self._command("promote", uuid, record=codec.encode(record))
+                self._command(requests.Promote(uuid, record))
             case a.CancelPromotion():
-                self._command("cancel_promotion", uuid)
+                self._command(requests.CancelPromotion(uuid))
             case a.DropReplica(term=term):
-                self._command("drop_replica", uuid, term=term)
+                self._command(requests.DropReplica(uuid, term=term))
             case a.PauseGuest():
                 info = self._domain(uuid)
                 self._hold(info)
@@ -470,7 +470,7 @@ class LocalHost:
             grace = 0.0
             if not is_stopped(entry.pid):
                 with suppress(CheckpointdError):  # it hangs, or is exiting
-                    send_command(entry, "detach")
+                    send_command(entry, requests.Detach())
                     grace = DETACH_GRACE * self._factor
             kill_process(HostIdentity(boot_id(), entry.pid, entry.start_time), grace)
         self._services.kill(service)
@@ -617,7 +617,7 @@ class LocalHost:
                 "when `checkpointd status` no longer shows that."
             )
         if record.replicas and self._daemon(SECONDARY):
-            self._command("evict", uuid, reason="The operator has purged the replica.", replica=False)
+            self._command(requests.Evict(uuid, reason="The operator has purged the replica.", replica=False))
         with self._preparing:
             return volumes.purge(self.records, uuid)
 
@@ -626,7 +626,7 @@ def _status_of(entry: DaemonEntry) -> PrimaryStatus | SecondaryStatus | None:
     """Query a daemon. None: it does not respond."""
     with suppress(CheckpointdError, codec.CodecError):
         if not is_stopped(entry.pid):
-            reply = send_command(entry, "status")
+            reply = send_command(entry, requests.Status())
             if entry.role == "primary":
                 return codec.decode(PrimaryStatus, reply, lenient=True)
             return codec.decode(SecondaryStatus, reply, lenient=True)

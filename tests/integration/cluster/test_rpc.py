@@ -7,16 +7,17 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, cast
 
 import pytest
 import zmq
 
-from checkpointd.cluster import rpc
+from checkpointd.cluster import requests, rpc
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer
 from checkpointd.cluster.schema import Host
+from checkpointd.daemon.requests import Handlers, Request
 from checkpointd.util import codec
 from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError
 from checkpointd.wire import sockets
@@ -24,6 +25,36 @@ from checkpointd.wire.keys import KeyPair
 from tests.support.processes import until
 
 LONG = 120.0  # s; a timeout that no test waits for
+
+
+@dataclass(frozen=True)
+class Echo(Request[int | Host]):
+    value: int | Host
+
+
+@dataclass(frozen=True)
+class Slow(Request[str]):
+    pass
+
+
+@dataclass(frozen=True)
+class Missing(Request[str]):
+    pass
+
+
+@dataclass(frozen=True)
+class Bug(Request[str]):
+    pass
+
+
+@dataclass(frozen=True)
+class Huge(Request[str]):
+    pass
+
+
+@dataclass(frozen=True)
+class Mistyped(Request[str]):
+    pass
 
 
 def host_of(name: str, keys: KeyPair, port: int = 1) -> Host:
@@ -51,21 +82,24 @@ class Rig:
         def missing() -> None:
             raise NoSuchDomainError("There is no domain web.")
 
-        handlers: dict[str, Any] = {
-            "report": lambda: {"version": "9", "added_later": 1},
-            "echo": lambda value: value,
-            "slow": slow,
-            "missing": missing,
-            "bug": lambda: 1 // 0,
-            "huge": lambda: "x" * rpc.MESSAGE_MAX,
+        handlers: Handlers = {
+            Mistyped: lambda: 7,
+            requests.Report: lambda known: {"version": "9", "added_later": 1},
+            Echo: lambda value: value,
+            Slow: slow,
+            Missing: missing,
+            Bug: lambda: 1 // 0,
+            Huge: lambda: "x" * rpc.MESSAGE_MAX,
         }
-        server = RpcServer(handlers, self.beta_keys, "127.0.0.1", port, fast={"report"}, on_fatal=self.fatal.append)
+        server = RpcServer(
+            handlers, self.beta_keys, "127.0.0.1", port, fast={requests.Report}, on_fatal=self.fatal.append
+        )
         self.server = self.stack.enter_context(server)
         server.set_hosts([host_of("alpha", self.alpha_keys)])
         self.beta = host_of("beta", self.beta_keys, server.port)
 
-    def call(self, method: str, **arguments: object) -> Any:
-        return self.client.call(self.beta, method, timeout=LONG, **arguments)
+    def call(self, request: Request[Any]) -> Any:
+        return self.client.call(self.beta, request, LONG)
 
 
 @pytest.fixture
@@ -76,82 +110,83 @@ def rig() -> Iterator[Rig]:
     assert made.fatal == []
 
 
-def test_call_encodes_arguments_and_ignores_unknown_ones(rig: Rig) -> None:
-    assert codec.decode(Host, rig.call("echo", value=rig.beta, added_later=1)) == rig.beta
+def test_call_encodes_arguments_and_decodes_the_reply(rig: Rig) -> None:
+    assert rig.call(Echo(rig.beta)) == rig.beta
 
 
 def test_call_failures_keep_their_class(rig: Rig) -> None:
-    for method, kind, text in (
-        ("missing", NoSuchDomainError, "no domain web"),
-        ("absent", UsageError, "Unknown method 'absent'"),
-        ("echo", UsageError, "Invalid arguments"),
-        ("bug", ClusterError, "internal error"),
-        ("huge", ClusterError, "exceeds 16 MiB"),
+    for request, kind, text in (
+        (Missing(), NoSuchDomainError, "no domain web"),
+        (requests.Wake(), UsageError, "Unknown request 'Wake'"),
+        (Mistyped(), ClusterError, "malformed reply"),
+        (Echo(cast("int", "text")), UsageError, "Invalid arguments"),
+        (Bug(), ClusterError, "internal error"),
+        (Huge(), ClusterError, "exceeds 16 MiB"),
     ):
         with pytest.raises(kind, match=text):
-            rig.call(method)
+            rig.call(request)
 
 
 def test_server_removed_host_is_refused_on_old_and_new_connections(rig: Rig) -> None:
-    assert rig.call("echo", value=1) == 1
+    assert rig.call(Echo(1)) == 1
     rig.server.set_hosts([])
     with pytest.raises(ClusterError, match="no longer in the cluster"):
-        rig.call("echo", value=1)
+        rig.call(Echo(1))
     rig.client.disconnect(rig.beta)
     with pytest.raises(ClusterError, match="denies this host's key"):
-        rig.call("echo", value=1)
+        rig.call(Echo(1))
     with RpcClient(rig.beta_keys) as local:
-        assert local.call(rig.beta, "echo", timeout=LONG, value=2) == 2
+        assert local.call(rig.beta, Echo(2), LONG) == 2
     rig.server.set_hosts([host_of("alpha", rig.alpha_keys)])
-    assert rig.call("echo", value=3) == 3
+    assert rig.call(Echo(3)) == 3
 
 
 def test_server_exhausted_slow_handlers_do_not_block_report(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "CALLS_MAX", 2)
     with ThreadPoolExecutor(2) as pool, ExitStack() as stack:
         rig = Rig(stack)
-        calls = [pool.submit(rig.call, "slow") for _ in range(2)]
+        calls = [pool.submit(rig.call, Slow()) for _ in range(2)]
         assert all(rig.entered.acquire(timeout=LONG) for _ in calls)
         with pytest.raises(ClusterError, match="too many"):
-            rig.call("slow")
+            rig.call(Slow())
         assert rpc.fetch_reports(rig.client, [rig.beta], LONG) == {rig.beta.id: HostReport(version="9")}
         rig.release.set()
         assert [call.result() for call in calls] == ["slow", "slow"]
 
 
 def test_call_late_reply_is_not_returned_to_next_call(rig: Rig) -> None:
-    rig.call("report")
+    rig.call(requests.Report())
     with pytest.raises(ClusterError, match="has not replied"):
-        rig.client.call(rig.beta, "slow", timeout=0.05)
+        rig.client.call(rig.beta, Slow(), timeout=0.05)
     rig.release.set()
-    assert [rig.call("echo", value=number) for number in range(20)] == list(range(20))
+    assert [rig.call(Echo(number)) for number in range(20)] == list(range(20))
 
 
 def test_call_after_server_restart_succeeds(rig: Rig) -> None:
-    rig.call("report")
+    rig.call(requests.Report())
     rig.server.close()
     with pytest.raises(ClusterError, match=r"The agent of beta \(127\.0\.0\.1:"):
-        rig.call("report")
+        rig.call(requests.Report())
     rig.serve(rig.beta.agent_port)
-    assert rig.call("echo", value=1) == 1
+    assert rig.call(Echo(1)) == 1
 
 
 def test_call_all_hung_host_does_not_delay_others_and_close_ends_it(rig: Rig) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hung, ThreadPoolExecutor(1) as pool:
         gamma = host_of("gamma", KeyPair(*zmq.curve_keypair()), hung.getsockname()[1])
         invalid = replace(gamma, key="short")
-        call = pool.submit(rig.client.call_all, [gamma, invalid, rig.beta], "slow", timeout=LONG)
+        call = pool.submit(rig.client.call_all, [gamma, invalid, rig.beta], Slow(), timeout=LONG)
         assert rig.entered.acquire(timeout=LONG)
         rig.client.close()
         until(call.done, "the end of the call")
     assert [type(result) for result in call.result().values()] == [ClusterError] * 3
     with pytest.raises(ClusterError):
-        rig.call("report")
+        rig.call(requests.Report())
 
 
 def test_server_malformed_request_gets_usage_error(rig: Rig) -> None:
     endpoint = sockets.Endpoint("127.0.0.1", rig.beta_keys.public, rig.beta.agent_port)
     with sockets.new_context() as context, sockets.dealer(context, endpoint, rig.alpha_keys) as dealer:
-        for message in (b"", b"\xff", b"[]", b"7", b"{}", b'{"method":"echo","arguments":3}', b"[" * 10000):
+        for message in (b"", b"\xff", b"[]", b"7", b"{}", b'{"request":"Echo","arguments":3}', b"[" * 10000):
             dealer.send(message)
             assert codec.parse(dealer.recv())["exit_code"] == UsageError.exit_code

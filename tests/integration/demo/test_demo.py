@@ -16,7 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.daemon import control, registry
+from checkpointd.daemon import control, registry, requests
 from checkpointd.util.errors import CheckpointdError
 from deploy.demos import scenario
 from deploy.demos.rig import Daemon
@@ -88,7 +88,7 @@ def daemons(directory: Path, role: str) -> list[registry.DaemonEntry]:
 
 def time_out(secondary: registry.DaemonEntry) -> None:
     def has_no_standby() -> bool:
-        return all(each["state"] != "standby" for each in control.send_command(secondary, "status")["domains"])
+        return all(each["state"] != "standby" for each in control.send_command(secondary, requests.Status())["domains"])
 
     clock = SkippingClock.of_process(Path(os.environ[DIRECTORY_VARIABLE]), secondary.pid)
     clock.expire(has_no_standby, "the heartbeat timeout")

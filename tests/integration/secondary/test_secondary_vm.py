@@ -177,7 +177,7 @@ class Pair:
         with pytest.MonkeyPatch.context() as patch:  # in place of the control socket
             service = self.secondary.service
             patch.setattr(daemons, "find", lambda *_: (service, service.status().domains[0]))
-            patch.setattr(ownership_commands, "send_command", lambda *_, guest: service.failover(guest))
+            patch.setattr(ownership_commands, "send_command", lambda _, request: service.failover(request.guest))
             report = ownership_commands.failover(self.lab.directory, self.lab.directory, INFO.uuid, None)
         assert "with all its writes" in report.data
         return self.secondary.wait_state(SecondaryState.ACTIVE)

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.daemon import requests
 from checkpointd.devices.block import io_stall
 from checkpointd.secondary.disk import monitor, quiesce
 from checkpointd.secondary.disk.recovery import recover
@@ -242,10 +243,10 @@ class Backup:
 
     def __init__(self, lab: SecondaryLab, timeout_ns: int = quiesce.MAX_TIMEOUT_NS) -> None:
         self._orders = lab.secondary.service.commands()
-        self.quiesced = self._orders["quiesce"](INFO.uuid, timeout_ns=timeout_ns)
+        self.quiesced = self._orders[requests.Quiesce](INFO.uuid, timeout_ns=timeout_ns)
 
     def unquiesce(self) -> None:
-        self._orders["unquiesce"](INFO.uuid, token=self.quiesced["token"])
+        self._orders[requests.Unquiesce](INFO.uuid, token=self.quiesced["token"])
 
 
 def test_quiesce_epochs_continue_and_the_volume_is_unchanged(lab: SecondaryLab, volume: Path) -> None:

@@ -339,6 +339,7 @@ _WAIT_PROTECTED = """
 import json, os, pathlib, sys, time
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.requests import Status
 from checkpointd.util.errors import CheckpointdError
 deadline = time.monotonic() + {limit}
 status = None
@@ -348,7 +349,7 @@ while time.monotonic() < deadline:
     try:
         for entry in registry.running(pathlib.Path("/run/checkpointd")):
             if entry.pid == {pid}:
-                status = send_command(entry, "status")
+                status = send_command(entry, Status())
                 in_mode = not {colo} or status["colo"]["mode"] == "colo"
                 if in_mode and status["state"] == "protected" and (status["acked_epoch"] or 0) >= {epochs}:
                     print(json.dumps(status))

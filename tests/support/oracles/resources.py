@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from deploy.demos.rig import Daemon, Rig
@@ -57,7 +57,7 @@ def get(url: str) -> str:
 
 def status_of(rig: Rig, daemon: Daemon) -> dict[str, Any]:
     (entry,) = (entry for entry in registry.running(rig.run_dir) if entry.pid == daemon.pid)
-    document: dict[str, Any] = send_command(entry, "status")
+    document: dict[str, Any] = send_command(entry, requests.Status())
     return document
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
+from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import has_primary
@@ -132,7 +133,7 @@ def interrupt(directory: Path, point: str, victim: str) -> str:
         client.save("saved")
         client.set("unsaved", "in memory")
         with suppress(DaemonError):  # the engine may stop at the failpoint before it has replied
-            send_command(source.entries("primary")[0], "switchover")
+            send_command(source.entries("primary")[0], requests.Switchover())
         stopped = engine if point.startswith("primary") else secondary
         assert wait_stopped(stopped.pid), "the failpoint was not reached"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.cli import main
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha.ownership import Copy, VolumeContent
@@ -45,17 +45,21 @@ class Shell(OwnedHost):
         self.output = ""
 
     def daemon(self, role: str, *domains: dict[str, Any]) -> None:
-        def handle(command: str, guest: str, reason: str = "", replica: bool | None = None) -> int:
+        def handle(command: str, guest: str, reason: str = "", replica: bool | None = None) -> int | None:
             assert guest == WEB
             if self.refuses:
                 raise OwnershipError("it is in use")
             self.commands.append((command, replica, self.record.copy))
-            return 8_000_000_000
+            return 8_000_000_000 if command == "standalone" else None
 
         listed = [domain | {"host_dir": str(self.state_dir)} for domain in domains]
-        handlers: dict[str, Callable[..., Any]] = {
-            "status": lambda: {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"unsafe": []},
-            **{command: partial(handle, command) for command in ("failover", "evict", "standalone")},
+        handlers: requests.Handlers = {
+            requests.Status: lambda: (
+                {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"unsafe": []}
+            ),
+            requests.Failover: partial(handle, "failover"),
+            requests.Evict: partial(handle, "evict"),
+            requests.Standalone: partial(handle, "standalone"),
         }
         server = self._stack.enter_context(ControlServer(self.state_dir, f"{role}-1", handlers))
         self.register(role, str(server.path))

@@ -16,7 +16,7 @@ import pytest
 from checkpointd.admin import daemons
 from checkpointd.admin.daemons import DaemonStatus, HostOverview
 from checkpointd.cli import main, status, tables
-from checkpointd.daemon import registry
+from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
 from checkpointd.daemon.status import (
@@ -65,7 +65,7 @@ class FakeDaemons:
 
     def reply(self, role: str, reply: object) -> None:
         if role not in self._replies:
-            handlers = {"status": lambda: self._replies[role]}
+            handlers: requests.Handlers = {requests.Status: lambda: self._replies[role]}
             socket = self._stack.enter_context(ControlServer(self._directory, f"{role}-4", handlers)).path
             entry = Registration(self._directory, role, "4", domid=None, http=None, control_socket=str(socket))
             self._stack.enter_context(entry)

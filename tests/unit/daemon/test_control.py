@@ -9,19 +9,32 @@ import stat
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
-from checkpointd.daemon import control
+from checkpointd.daemon import control, requests
 from checkpointd.daemon.control import ControlServer, send_command
 from checkpointd.daemon.registry import DaemonEntry
+from checkpointd.daemon.requests import Handlers, Request
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, UsageError
 from checkpointd.util.fs import short_socket_path
 from tests.support.processes import TIMEOUT
 from tests.support.timeouts import expiring
+
+
+@dataclass(frozen=True)
+class Greet(Request[dict[str, str]]):
+    name: str
+    loud: bool = False
+
+
+@dataclass(frozen=True)
+class Wait(Request[bool]):
+    timeout = 0.05
 
 
 def refuse() -> None:
@@ -32,11 +45,11 @@ def greet(name: str, *, loud: bool = False) -> dict[str, Any]:
     return {"hello": name.upper() if loud else name}
 
 
-HANDLERS: dict[str, Callable[..., Any]] = {
-    "greet": greet,
-    "refuse": refuse,
-    "break": lambda: 1 // 0,
-    "large": lambda: "x" * 1_000_000,
+HANDLERS: Handlers = {
+    Greet: greet,
+    requests.Switchover: refuse,
+    requests.Resize: lambda: 1 // 0,
+    requests.Metrics: lambda: "x" * 1_000_000,
 }
 
 
@@ -60,36 +73,48 @@ def raw(server: ControlServer, request: bytes) -> dict[str, Any]:
 
 
 def test_consecutive_commands_return_their_results(server: ControlServer) -> None:
-    assert send_command(entry(server), "greet", name="you") == {"hello": "you"}
-    assert send_command(entry(server), "greet", name="you", loud=True) == {"hello": "YOU"}
-    assert len(send_command(entry(server), "large")) == 1_000_000
+    assert send_command(entry(server), Greet(name="you")) == {"hello": "you"}
+    assert send_command(entry(server), Greet(name="you", loud=True)) == {"hello": "YOU"}
+    assert len(send_command(entry(server), requests.Metrics())) == 1_000_000
+
+
+def test_unknown_argument_is_ignored_and_missing_one_takes_its_default(server: ControlServer) -> None:
+    assert raw(server, b'{"request": "Greet", "arguments": {"name": "a", "age": 3}}') == {"result": {"hello": "a"}}
 
 
 def test_handler_error_keeps_its_class_and_message(server: ControlServer) -> None:
     with pytest.raises(FenceError, match=r"^the host is reachable$"):
-        send_command(entry(server), "refuse")
+        send_command(entry(server), requests.Switchover())
 
 
 @pytest.mark.parametrize(
-    ("command", "arguments", "kind", "why"),
+    ("command", "kind", "why"),
     [
-        ("dance", {}, UsageError, "Unknown command 'dance'.* supports: break, greet"),
-        ("greet", {}, UsageError, "missing a required argument: 'name'"),
-        ("greet", {"name": "a", "age": 3}, UsageError, "unexpected keyword argument 'age'"),
-        ("break", {}, DaemonError, "See the daemon's log"),
+        (requests.Detach(), UsageError, "Unknown request 'Detach'.* supports: Greet, Metrics"),
+        (Greet(cast("str", 3)), UsageError, "name is not a string"),
+        (requests.Resize(), DaemonError, "See the daemon's log"),
     ],
 )
 def test_invalid_command_is_explained(
-    server: ControlServer, command: str, arguments: dict[str, Any], kind: type[CheckpointdError], why: str
+    server: ControlServer, command: Request[Any], kind: type[CheckpointdError], why: str
 ) -> None:
     with pytest.raises(kind, match=why):
-        send_command(entry(server), command, **arguments)
-    assert send_command(entry(server), "greet", name="you")
+        send_command(entry(server), command)
+    assert send_command(entry(server), Greet(name="you"))
 
 
 @pytest.mark.parametrize(
     "request_",
-    [b"", b"{", b"[]", b"3", b'{"command": ["greet"]}', b'{"command": "greet", "arguments": 3}', b"[" * 50_000],
+    [
+        b"",
+        b"{",
+        b"[]",
+        b"3",
+        b'{"request": ["Greet"]}',
+        b'{"request": "Greet"}',
+        b'{"request": "Greet", "arguments": 3}',
+        b"[" * 50_000,
+    ],
 )
 def test_malformed_request_gets_a_usage_error(server: ControlServer, request_: bytes) -> None:
     assert raw(server, request_)["exit_code"] == UsageError.exit_code
@@ -98,7 +123,7 @@ def test_malformed_request_gets_a_usage_error(server: ControlServer, request_: b
 def test_oversized_request_is_disconnected(server: ControlServer) -> None:
     with pytest.raises((OSError, ValueError)):
         raw(server, b" " * (control.MAX_REQUEST + 1))
-    assert send_command(entry(server), "greet", name="you")
+    assert send_command(entry(server), Greet(name="you"))
 
 
 def test_idle_client_delays_the_next_only_until_the_timeout(server: ControlServer) -> None:
@@ -109,7 +134,7 @@ def test_idle_client_delays_the_next_only_until_the_timeout(server: ControlServe
             idle.settimeout(TIMEOUT)
             idle.connect(short)
             assert idle.recv(1) == b""
-        assert send_command(entry(server), "greet", name="you")
+        assert send_command(entry(server), Greet(name="you"))
 
 
 def test_other_user_is_rejected(server: ControlServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,27 +155,26 @@ print(s.recv(100))  # end of file, before any request was sent
 """
     output = subprocess.run([sys.executable, "-c", other_user], capture_output=True, text=True, check=False)
     assert output.stdout == "b''\n", output.stderr
-    assert send_command(entry(server), "greet", name="you"), "root may"
+    assert send_command(entry(server), Greet(name="you")), "root may"
 
 
 def test_close_keeps_the_socket_of_a_successor(tmp_path: Path) -> None:
-    first = ControlServer(tmp_path, "primary-4", {"who": lambda: "first"})
-    second = ControlServer(tmp_path, "primary-4", {"who": lambda: "second"})
+    first = ControlServer(tmp_path, "primary-4", {requests.Status: lambda: "first"})
+    second = ControlServer(tmp_path, "primary-4", {requests.Status: lambda: "second"})
     first.close()
     first.close()
-    assert send_command(entry(second), "who") == "second"
+    assert send_command(entry(second), requests.Status()) == "second"
     second.close()
     assert list((tmp_path / "daemons").iterdir()) == []
 
 
-@pytest.mark.expiring("daemon.control.REPLY_TIMEOUT", after=0.05)
 def test_unreachable_daemon_error_names_the_daemon(tmp_path: Path) -> None:
     with ControlServer(tmp_path, "primary-4", {}) as server:
         here = entry(server)
     with pytest.raises(DaemonError, match=r"primary \(pid \d+\) is unreachable at .*No such file"):
-        send_command(here, "status")
+        send_command(here, requests.Status())
     ended = threading.Event()
-    with ControlServer(tmp_path, "primary-4", {"wait": ended.wait}) as server:
+    with ControlServer(tmp_path, "primary-4", {Wait: ended.wait}) as server:
         with pytest.raises(DaemonError, match="stopped"):
-            send_command(entry(server), "wait")
+            send_command(entry(server), Wait())
         ended.set()

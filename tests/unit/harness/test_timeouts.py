@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 
 import pytest
 
-from checkpointd.cluster import rpc
-from checkpointd.daemon import control
+from checkpointd.daemon import control, requests
 from checkpointd.hypervisor.embedded import incoming
 from tests.support import ROOT
 from tests.support.clock import FIXED_TIMEOUTS
@@ -47,13 +45,13 @@ def test_every_short_timeout_is_classified() -> None:
     assert listed - defined.keys() == set(), "these no longer exist"
 
 
-def test_default_argument_and_derived_constant_are_lengthened() -> None:
-    assert inspect.signature(rpc.fetch_reports).parameters["timeout"].default == LONG
+def test_class_attribute_and_derived_constant_are_lengthened() -> None:
+    assert requests.Status.timeout == LONG
     assert incoming.START_TIMEOUT > LONG
 
 
-@pytest.mark.expiring("daemon.control.REPLY_TIMEOUT")
+@pytest.mark.expiring("daemon.requests.TIMEOUT")
 def test_expiring_shortens_only_the_named_timeout_until_its_end() -> None:
     with expiring("daemon.control.REQUEST_TIMEOUT", after=0.25):
-        assert (control.REPLY_TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, 0.25)
-    assert (control.REPLY_TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, LONG)
+        assert (requests.TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, 0.25)
+    assert (requests.TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, LONG)

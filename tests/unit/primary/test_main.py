@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from checkpointd.daemon import lifecycle, registry
+from checkpointd.daemon import lifecycle, registry, requests
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
@@ -243,7 +243,7 @@ def test_serve_default_metrics_port_in_use_picks_another(tmp_path: Path) -> None
     options = PrimaryOptions(secondary=SecondaryAddress("b", 1, 2), run_dir=tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as taken, ExitStack() as stack:
         address = taken.getsockname()
-        about: dict[str, Any] = {"metrics": str, "ready": list, "commands": {"status": dict}}
+        about: dict[str, Any] = {"metrics": str, "ready": list, "commands": {requests.Status: dict}}
         lifecycle.serve(stack, options, "4", address, role="primary", domid=4, **about)
         (daemon,) = registry.running(tmp_path)
         assert daemon.http is not None

@@ -9,13 +9,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from checkpointd.admin.cluster import guest_commands
 from checkpointd.cli import main
-from checkpointd.cluster import store, summary
+from checkpointd.cluster import requests, store, summary
 from checkpointd.cluster.etcd import put
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.machine import problems
@@ -34,6 +33,7 @@ from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
 from checkpointd.cluster.store import frozen_key
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.requests import Handlers
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
@@ -63,17 +63,19 @@ class FakeAgent:
         self.purged = False
         self.has_volumes = True
         keys = KeyStore(self.state_dir / "keys").own()
-        handlers: dict[str, Any] = {
-            "report": self.report,
-            "wake": lambda: None,
-            "status": lambda: {"daemons": []},
-            "history": lambda guest=None: [each for each in self.events if not guest or selector.matches(guest, each)],
-            "cached_state": lambda: cluster.state,
-            "describe_guest": self.describe_guest,
-            "prepare_standby": self.prepare_standby,
-            "check_colo": lambda info: self.colo_problem,
-            "pair_state": lambda uuid: pair_state(self.record),
-            "purge_volumes": self.purge_volumes,
+        handlers: Handlers = {
+            requests.Report: lambda known: self.report(),
+            requests.Wake: lambda caller: None,
+            requests.DaemonStatuses: lambda: {"daemons": []},
+            requests.History: lambda guest=None: [
+                each for each in self.events if not guest or selector.matches(guest, each)
+            ],
+            requests.CachedState: lambda: cluster.state,
+            requests.DescribeGuest: self.describe_guest,
+            requests.PrepareStandby: self.prepare_standby,
+            requests.CheckColo: lambda info: self.colo_problem,
+            requests.ReadPairState: lambda uuid: pair_state(self.record),
+            requests.PurgeVolumes: self.purge_volumes,
         }
         self.server = RpcServer(handlers, keys, "127.0.0.1", 0, on_fatal=pytest.fail)  # type: ignore[arg-type]
         self.host = Host(

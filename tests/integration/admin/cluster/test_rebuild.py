@@ -9,16 +9,16 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from checkpointd.cli.main import main
-from checkpointd.cluster import store
+from checkpointd.cluster import requests, store
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import GuestReport, HostReport, StoredRecord
 from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.schema import ClusterState
+from checkpointd.daemon.requests import Handlers
 from checkpointd.ha import permits
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, TermRecord
@@ -41,7 +41,11 @@ class Member:
 
     def __init__(self, server: EtcdCluster, directory: Path, stack: ExitStack) -> None:
         keys = KeyStore(directory / "keys").own()
-        handlers: dict[str, Any] = {"report": self._report, "cached_state": self._copy, "wake": lambda: None}
+        handlers: Handlers = {
+            requests.Report: lambda known: self._report(),
+            requests.CachedState: self._copy,
+            requests.Wake: lambda caller: None,
+        }
         self.agent = stack.enter_context(RpcServer(handlers, keys, "127.0.0.1", 0, on_fatal=pytest.fail))  # type: ignore[arg-type]
         self.host = replace(
             example_host(directory.name, 1), key=keys.public.decode(), address="127.0.0.1", agent_port=self.agent.port

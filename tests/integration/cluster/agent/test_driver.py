@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import pytest
 
-from checkpointd.cluster import etcd, store
+from checkpointd.cluster import etcd, requests, store
 from checkpointd.cluster.agent import driver
 from checkpointd.cluster.agent.driver import Agent
 from checkpointd.cluster.agent.metrics import AgentMetrics
@@ -28,6 +28,7 @@ from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.config import AgentOptions
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.requests import Request
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
@@ -102,14 +103,14 @@ class Member:
             self.agent._post(done.set)
             assert done.wait(TIMEOUT)
 
-    def call(self, method: str, **arguments: object) -> Any:
+    def call(self, request: Request[Any]) -> Any:
         with RpcClient(self.keys.own()) as client:
-            return client.call(self.host, method, timeout=TIMEOUT, **arguments)
+            return client.call(self.host, request, TIMEOUT)
 
     def protect(self, number: int) -> str:
         spec = example_guest(number, self.host).spec
         self.store.add_guest(spec.info.uuid, Guest(spec, TermRecord(1, self.host.id, None, Cause.PROTECT)))
-        self.call("wake")
+        self.call(requests.Wake())
         return spec.info.uuid
 
     def wait_protected(self, uuid: str) -> TermRecord:
@@ -202,7 +203,7 @@ def test_status_and_metrics_change_only_between_steps(cluster: Cluster, monkeypa
 
     monkeypatch.setattr(alpha.agent, "_on_read", observed)
     alpha.isolated = True
-    alpha.call("wake")
+    alpha.call(requests.Wake())
     until(lambda: alpha.has_event("quorum-lost"), "the loss of the quorum")
     assert (seen[0], observe()) == ((True, True, True), (False, False, False))
 
@@ -244,7 +245,7 @@ def test_freeze_record_missing_from_etcd_is_written_and_recorded(cluster: Cluste
     uuid = alpha.protect(1)
     record = alpha.wait_protected(uuid)
     alpha.store.compare_and_swap(uuid, record, replace(record, term=1))
-    alpha.call("wake")
+    alpha.call(requests.Wake())
     until(lambda: beta.has_event("frozen"), "the freeze")
 
 
@@ -282,7 +283,7 @@ def test_observation_older_than_completed_action_decides_nothing(
     alpha.local.release.set()
     until(lambda: not alpha.agent.status().actions, "the action's completion")
     returns.release()
-    until(lambda: alpha.call("report")["version"] == "0", "a step with that observation")
+    until(lambda: alpha.call(requests.Report())["version"] == "0", "a step with that observation")
     assert (len(alpha.local.actions), alpha.agent.status().actions) == (1, {})
     returns.release(1000)
     alpha.wait_protected(uuid)
@@ -299,7 +300,7 @@ def test_prepare_standby_hung_peer_that_dies_is_replaced(cluster: Cluster, monke
     monkeypatch.setattr(beta.local, "prepare_standby", hang)
     uuid = alpha.protect(1)
     until(asked.is_set, "the request")
-    assert beta.call("report")["secondary_ready"]
+    assert beta.call(requests.Report())["secondary_ready"]
     beta.stop()
     assert alpha.wait_protected(uuid).standby == gamma.host.id
 
@@ -310,12 +311,12 @@ def test_move_to_unreachable_host_is_cancelled_when_its_timer_expires(cluster: C
     alpha.wait_protected(uuid)
     gamma.stop()
     spec = alpha.store.read().guests[uuid].spec
-    alpha.call("wake")
+    alpha.call(requests.Wake())
     until(lambda: alpha.has_event("host-down"), "the loss of gamma")
     alpha.store.update_spec(uuid, spec, replace(spec, move_to=gamma.host.id))
 
     def is_cancelled() -> bool:
-        alpha.call("wake")  # the clock advances only when the agent's loop runs
+        alpha.call(requests.Wake())  # the clock advances only when the agent's loop runs
         return alpha.store.read().guests[uuid].spec.move_to is None
 
     alpha.clock.expire(is_cancelled, "the cancellation")
@@ -324,10 +325,10 @@ def test_move_to_unreachable_host_is_cancelled_when_its_timer_expires(cluster: C
 
 def test_report_unchanged_is_not_sent_again(cluster: Cluster) -> None:
     alpha, _, _ = cluster.start()
-    known = digest(alpha.call("report"))
-    assert alpha.call("report", known=known) is None
+    known = digest(alpha.call(requests.Report()))
+    assert alpha.call(requests.Report(known=known)) is None
     alpha.wait_protected(alpha.protect(1))
-    assert alpha.call("report", known=known)["guests"]
+    assert alpha.call(requests.Report(known=known))["guests"]
 
 
 def test_shutdown_drain_ends_after_boot_but_not_after_restart(cluster: Cluster) -> None:
@@ -344,9 +345,9 @@ def test_removed_host_exits_and_loses_trust(cluster: Cluster) -> None:
     alpha, beta, _ = cluster.start()
     assert beta.keys.own().public in alpha.keys.accepted(print)
     store.write(alpha.store.client, alpha.store.membership.cluster_id, (), [etcd.delete(store.host_key(beta.host.id))])
-    alpha.call("wake")
+    alpha.call(requests.Wake())
     until(lambda: "beta" not in alpha.agent.status().peers, "the removal")
     assert beta.keys.own().public not in alpha.keys.accepted(print)
     if not beta.running.done():
-        beta.call("wake")
+        beta.call(requests.Wake())
     until(beta.running.done, "the agent's exit")

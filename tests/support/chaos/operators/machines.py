@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from checkpointd.daemon import control
+from checkpointd.daemon import control, requests
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
@@ -318,7 +318,9 @@ class Machine(Closing):
                 fields = json.loads(path.read_text())
                 del fields["schema"]
                 seen_from_here = str(path.with_name(Path(fields["control_socket"]).name))
-                status = control.send_command(DaemonEntry(**{**fields, "control_socket": seen_from_here}), "status")
+                status = control.send_command(
+                    DaemonEntry(**{**fields, "control_socket": seen_from_here}), requests.Status()
+                )
                 return dict(status)
         return {}
 

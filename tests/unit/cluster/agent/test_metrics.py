@@ -10,6 +10,7 @@ from unittest.mock import Mock
 from prometheus_client.parser import text_string_to_metric_families
 
 from checkpointd.cluster.agent.metrics import AgentMetrics, joined, metrics_of_host
+from checkpointd.daemon import requests
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.registry import Registration
@@ -50,7 +51,7 @@ def test_joined_duplicate_sample_keeps_the_first() -> None:
 
 def test_unresponsive_daemon_is_reported_down_and_others_are_served(tmp_path: Path) -> None:
     def daemon(role: str, ident: str, metrics: Callable[[], str]) -> None:
-        server = stack.enter_context(ControlServer(tmp_path, f"{role}-{ident}", {"metrics": metrics}))
+        server = stack.enter_context(ControlServer(tmp_path, f"{role}-{ident}", {requests.Metrics: metrics}))
         entry = Registration(tmp_path, role, ident, domid=None, http=None, control_socket=str(server.path))
         stack.enter_context(entry)
 
