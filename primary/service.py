@@ -27,7 +27,6 @@ from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain, HostIdentity
-from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.colo.history import ColoEvent
 from checkpointd.primary.colo.problems import VM_LOST
@@ -182,7 +181,7 @@ class PrimaryService:
             self._peer.session.key,
             arenas=CHECKPOINT_BUFFERS,
             arena_pages=arena_pages,
-            mapping_budget=mapping_limit(info.hypervisor, info.nr_pfns * PAGE_SIZE, options.mapping_budget),
+            mapping_budget=domain.mapping_limit(options.mapping_budget),
             audit_pages=options.audit_pages,
             suspend_timeout_ns=options.suspend_timeout,
             unlogged=domain.unlogged,

@@ -39,8 +39,10 @@ if TYPE_CHECKING:
     from checkpointd.ha.fencing.base import Fence
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.ha.store import OwnershipStore
+    from checkpointd.hypervisor.domain_facts import DomainFacts
     from checkpointd.native import Bitmap
     from checkpointd.native.write_log import WriteLog
+    from checkpointd.util.check_result import CheckResult
     from checkpointd.wire.keys import KeyPair
     from checkpointd.wire.messages import End, Invalidate
     from checkpointd.wire.sockets import Endpoint
@@ -190,6 +192,10 @@ class Domain(Protocol):
         """The risks to this guest that the operator has accepted, such as unreplicated disks. Shown in `status`."""
         ...
 
+    def mapping_limit(self, wanted: int | None) -> int:
+        """Return how many bytes of the guest the engine may keep mapped. `wanted`: None selects the default."""
+        ...
+
     @property
     def unlogged(self) -> frozenset[int]:
         """Pfns that host processes also write to. The dirty log misses those writes."""
@@ -262,6 +268,10 @@ class Backend(Protocol):
 
     def is_available(self) -> bool:
         """Return whether this host runs the hypervisor."""
+        ...
+
+    def check_privilege(self) -> Iterator[CheckResult]:
+        """Check each privilege that connect() needs."""
         ...
 
     def connect(self, run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:
@@ -339,6 +349,16 @@ class Hypervisor(Protocol):
 
         `promoted`: this host has started the guest with that UUID from a replica. Raises HypervisorError while the
         toolstack is creating or destroying the domain; retry later.
+        """
+        ...
+
+    def check_release(self) -> CheckResult:
+        """Report the evidence that the backend works on this host's hypervisor. May run a self-test."""
+        ...
+
+    def inspect(self, info: DomainInfo, interval_ns: int) -> DomainFacts:
+        """Check whether a guest can be protected, without affecting it. `interval_ns`: the longest time between two
+        epochs. Raises HypervisorError.
         """
         ...
 

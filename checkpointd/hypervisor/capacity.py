@@ -21,20 +21,6 @@ PER_PFN: Final = 2
 COMPARATOR_MEMORY: Final = 128 << 20
 
 
-def mapping_limit(hypervisor: str, guest_bytes: int, wanted: int | None) -> int:
-    """Return how many bytes of a guest the engine may keep mapped: `wanted`, or a default for this host. The result is
-    capped at what one process can map, except for the embedded backend, which enforces that limit itself.
-    """
-    most = max(guest_bytes, EXTENT_PAGES * PAGE_SIZE) if wanted is None else wanted
-    if hypervisor != "xen":
-        return most
-    from checkpointd.hypervisor.xen import inspection
-
-    if wanted is None and not inspection.is_pv_dom0():
-        most = MAPPED_WITH_MEMORY
-    return min(most, mappable())
-
-
 def mappable() -> int:
     """Return how many bytes of a Xen guest one process can map. Each 2 MiB extent uses one of the vm.max_map_count
     mappings. Half of those are left free, because Xen's libraries need some for hypercalls.

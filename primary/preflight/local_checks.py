@@ -7,33 +7,19 @@ which it would exit. They also refuse conditions that `primary` accepts, if a fa
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from checkpointd.daemon.config import CHECKPOINT_BUFFERS
-from checkpointd.devices.block.capture.nbd_server import RING_BYTES
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Capacity, UnsafeOptions
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Capacity
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, PER_PFN
-from checkpointd.hypervisor.xen.devices.attached import DISK, NETWORK, PASSTHROUGH, Device, check_devices
-from checkpointd.hypervisor.xen.toolstack.eligibility import CHECK_NAMES, SMALLER_P2M, outdated_driver, problems
-from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
+from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.primary.preflight.peer_checks import check_secondary
 from checkpointd.util.check_result import MIB, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
 
 if TYPE_CHECKING:
-    from checkpointd.primary.preflight.facts import DomainFacts, Facts, PrimaryConfig
-
-_DEVICE_CHECKS: Final = {DISK: "disk", NETWORK: "output", **dict.fromkeys(PASSTHROUGH, "passthrough")}
-_NO_DEVICE: Final = {"disk": "None.", "output": "The guest has no network interface.", "passthrough": "None."}
-# dom0 cannot detect a disk that the guest attaches over the network, so every guest with a vif and no disk gets this.
-_POSSIBLE_NETWORK_DISK: Final = warning(
-    "disk",
-    "possible-network-disk",
-    "The guest has no Xen disk. A guest with a network disk (iSCSI, NBD, RBD) cannot be protected: it does not suspend "
-    "while it waits for that disk, and its requests are buffered until the next checkpoint is acknowledged.",
-    "If it has such a disk, attach the disk in dom0 and pass it to the guest as a Xen disk.",
-)
+    from checkpointd.primary.preflight.facts import Facts, PrimaryConfig
 
 
 def run_checks(facts: Facts) -> list[CheckResult]:
@@ -75,75 +61,21 @@ def _software(facts: Facts) -> Iterator[CheckResult]:
         yield failed("checkpointd", facts.native_error)
     else:
         yield ok("checkpointd", f"Version {facts.release}. The native module passes its self-test.")
-    if facts.hypervisor == "xen" and not facts.may_call_xen:
-        yield refused("privilege", "no-privilege", "This process cannot make hypercalls.", "Run it as root in dom0.")
-    elif facts.hypervisor == "xen":
-        yield ok("privilege", "This process can make hypercalls.")
-    if facts.hypervisor_error:
-        yield failed("hypervisor", facts.hypervisor_error)
-    elif facts.hypervisor != "xen":
-        yield ok("hypervisor", "Embedded: guests are processes on this host.")
-    elif not isinstance(facts.capacity, CheckpointdError | None):
-        yield _xen(facts.capacity.xen, facts)
-
-
-def _xen(version: str, facts: Facts) -> CheckResult:
-    """Report the evidence that the backend works on this host's Xen."""
-    name = "hypervisor"
-    libraries = f" Libraries: {', '.join(facts.libraries)}." if facts.libraries else ""
-    if version in facts.tested:
-        return ok(name, f"Xen {version} was tested in the lab.{libraries}")
-    if not facts.self_test_error:
-        return ok(name, f"Xen {version} was self-tested on this host, but not tested in the lab.{libraries}")
-    message = f"{facts.self_test_error}{libraries}"
-    if facts.config.unsafe_untested_xen:
-        return warning(name, "untested-xen", message, "Allowed by --unsafe-untested-xen.")
-    return refused(name, "untested-xen", message, "To accept the risk of a corrupt replica, set --unsafe-untested-xen.")
+    yield from facts.host
 
 
 def _guest(domain: DomainFacts, facts: Facts) -> Iterator[CheckResult]:
     info = domain.info
     yield ok("domain", f"{info.domid} ({info.name}), {info.ram_pages * PAGE_SIZE // MIB} MiB, UUID {info.uuid}")
-    unsupported = problems(domain.build) if domain.build else []
-    if not any(CHECK_NAMES[problem.code] == "type" for problem in unsupported):
-        yield ok("type", domain.build.kind.upper() if domain.build else "embedded")
-    for problem in unsupported:
-        yield refused(CHECK_NAMES[problem.code], problem.code, problem.message, problem.hint, UnsupportedGuestError)
-    if p2m := info.p2m_problem:
-        yield refused("address space", p2m.code, p2m.message, SMALLER_P2M, UnsupportedGuestError)
+    yield from domain.eligibility
     if facts.config.colo:
-        colo = colo_problem(str(info.config["xl"])) if "xl" in info.config else None
-        if colo:
+        if colo := facts.colo_problem:
             yield refused("COLO", colo.code, colo.message, colo.hint, UnsupportedGuestError)
         else:
             yield ok("COLO", "The guest can have a secondary VM.")
     yield _state(domain)
     yield _engine(domain)
-    # Xen itself suspends an HVM guest that has no PV drivers.
-    if not domain.advertises_suspend and not (domain.build and domain.build.kind == "hvm"):
-        yield warning(
-            "suspend",
-            "suspend-not-advertised",
-            "The guest's kernel has not advertised support for suspend, which every checkpoint requires.",
-            "If the guest is booting, repeat this check. After a failover or a migration this warning is harmless. "
-            "Linux needs CONFIG_XEN and CONFIG_HIBERNATE_CALLBACKS.",
-        )
-    if driver := outdated_driver(domain.drivers):
-        yield warning(
-            "drivers",
-            "outdated-driver",
-            f"The Windows driver {driver} reconnects all devices after every checkpoint.",
-            "Update the guest's PV drivers to 8.2 or later.",
-        )
-    if log := domain.dirty_log_problem:
-        yield refused("dirty log", log.code, log.message, log.hint or "Stop whatever uses the dirty log, and retry.")
-    else:
-        yield ok("dirty log", "In use by the primary." if domain.engine and domain.engine.alive else "Available.")
-    yield from _devices(domain, facts.config)
-    yield from _policers(domain, facts.config.interval)
-    if facts.hypervisor == "xen":
-        yield _populate_on_demand(domain)
-        yield _autostart(domain)
+    yield from domain.resources
 
 
 def _state(domain: DomainFacts) -> CheckResult:
@@ -196,86 +128,6 @@ def _engine(domain: DomainFacts) -> CheckResult:
     )
 
 
-def _devices(domain: DomainFacts, config: PrimaryConfig) -> Iterator[CheckResult]:
-    allow = UnsafeOptions(config.unsafe_disk, config.unsafe_output, config.unsafe_untested_xen)
-    for device in domain.devices:
-        name = _DEVICE_CHECKS.get(device.kind, "device")
-        check = check_devices((device,), allow, domain.obstacles)
-        for problem in check.refused:
-            yield refused(name, problem.code, problem.message, problem.hint, UnsupportedGuestError)
-        for problem in check.unprotected:
-            yield warning(
-                name,
-                problem.code,
-                problem.message,
-                "`checkpointd status` will report this as unsafe. To avoid the risk, remove the device or the "
-                "--unsafe option.",
-            )
-        if not check.refused and not check.unprotected:
-            yield _supported_device(name, device)
-    if domain.missing_modules and any(device.ours for device in domain.devices):
-        yield refused(
-            "disk",
-            "missing-modules",
-            f"Disk replication needs kernel modules that dom0 does not have: {', '.join(domain.missing_modules)}.",
-            "Install and boot a kernel that has them (Debian: linux-image-amd64).",
-            UnsupportedGuestError,
-        )
-    if domain.build is None:
-        yield ok("output", "Network output is buffered until its epoch is acknowledged.")
-        return
-    present = {_DEVICE_CHECKS.get(device.kind) for device in domain.devices}
-    for name, message in _NO_DEVICE.items():
-        if name not in present:
-            yield _POSSIBLE_NETWORK_DISK if name == "disk" and "output" in present else ok(name, message)
-
-
-def _supported_device(name: str, device: Device) -> CheckResult:
-    if device.kind == DISK and device.ours:
-        return ok(name, f"{device} is replicated.")
-    if device.kind == DISK:
-        return ok(name, str(device), "The other host needs the same image at the same path.")
-    if device.kind == NETWORK:
-        return ok(name, f"{device} is buffered at {device.interface} in dom0 until its epoch is acknowledged.")
-    return ok(name, str(device))
-
-
-def _policers(domain: DomainFacts, interval_ns: int) -> Iterator[CheckResult]:
-    """Warn about a policer whose burst is shorter than two intervals. The second one is for an epoch that is late."""
-    for name, burst_ns in domain.policers.items():
-        if burst_ns < 2 * interval_ns:
-            yield warning(
-                "policer",
-                "policer-burst",
-                f"The tc policer on {name} has a burst of {burst_ns // 1_000_000} ms at its rate. An epoch's packets "
-                "are released together, so the policer drops packets even if the guest stays below that rate.",
-                f"Raise the burst to {2 * interval_ns // 1_000_000} ms at that rate, or limit the guest with `rate=` "
-                "in its vif configuration instead.",
-            )
-
-
-def _populate_on_demand(domain: DomainFacts) -> CheckResult:
-    if not domain.pod_pages:
-        return ok("populate on demand", "Not in use.")
-    return refused(
-        "populate on demand",
-        "populate-on-demand",
-        f"{domain.pod_pages} pages are not backed by memory yet, and reading them would populate them.",
-        "Start the guest with memory equal to maxmem, or wait until it has ballooned down.",
-    )
-
-
-def _autostart(domain: DomainFacts) -> CheckResult:
-    if not domain.boot_file:
-        return ok("autostart", "This host does not start the guest at boot.")
-    return warning(
-        "autostart",
-        "autostart",
-        f"This host starts the guest at boot ({domain.boot_file}). After a failover it would run on both hosts.",
-        "Remove that file.",
-    )
-
-
 def _mappings(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> Iterator[CheckResult]:
     """Warn if vm.max_map_count limits how much of the guest the primary can keep mapped."""
     ram = domain.info.ram_pages * PAGE_SIZE
@@ -303,7 +155,7 @@ def _memory(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> C
         "mappings": mapped if capacity.ballooned else mapped // 512,
         "delta cache": min(config.delta_cache, ram),
         "digests": DIGEST_SIZE * info.ram_pages,  # for a resync to a secondary that already has an image
-        "write log": RING_BYTES if any(device.ours for device in domain.devices) else 0,
+        "write log": domain.write_log,
         "bitmaps": PER_PFN * info.nr_pfns,
     }
     total, details = sum(needs.values()), ", ".join(f"{mib(size)} {name}" for name, size in needs.items())

@@ -10,16 +10,26 @@ the volumes as it arrives. The memory replica is invalidated first, and an undo 
 
 from __future__ import annotations
 
+import errno
 import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
+from itertools import chain
 from pathlib import Path
 
 from checkpointd.daemon.status import ReplicaDiskStatus
 from checkpointd.devices.block.capture.out_of_sync import RegionRange
 from checkpointd.devices.block.io_stall import PendingCalls, Stall
-from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of, read_superblock
+from checkpointd.devices.block.journal_superblock import (
+    AREAS,
+    BLOCK,
+    DiskState,
+    EpochId,
+    journal_of,
+    mark_of,
+    read_superblock,
+)
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import WriteSet
@@ -31,8 +41,9 @@ from checkpointd.secondary.disk.files import (
     has_log_space,
     make_journal,
     open_exclusively,
+    write_journal,
 )
-from checkpointd.secondary.disk.journal_resize import resize_journal
+from checkpointd.secondary.disk.journal import length_of
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import (
@@ -730,7 +741,7 @@ class GuestDisks:
     def _resize_journal(self) -> None:
         """Apply a changed --disk-journal. An error is only logged, because the old size still protects the guest."""
         try:
-            resize_journal(self._journal, self._area, self.calls)
+            _resize_journal(self._journal, self._area, self.calls)
         except OSError as error:
             log.warning(
                 "Cannot apply --disk-journal to %s: %s. It keeps its size. To retry, restart the secondary.",
@@ -774,3 +785,23 @@ class GuestDisks:
             undo.pop_all()
         self._volumes = volumes
         return store
+
+
+def _resize_journal(path: Path, area: int, calls: PendingCalls) -> None:
+    """Atomically replace a closed journal, if there is one, by a copy with areas of at least `area` bytes. Raises
+    OSError, also if stored writes do not fit. A crash leaves a valid journal of either size.
+    """
+    area = -(-area // BLOCK) * BLOCK
+    if not path.exists() or path.stat().st_size == AREAS + 2 * area:
+        return
+    with closing(DirectFile(path, calls)) as old:
+        old_area = (old.size - AREAS) // 2 // BLOCK * BLOCK
+        lengths = [length_of(old.read(AREAS + n * old_area, BLOCK), old_area) for n in range(2)]
+        # The overlay log may become one batch, in which each of its extents can split another.
+        overlay_log = path.with_suffix(f".{OverlayFile.kind}")
+        logged = 2 * overlay_log.stat().st_size if overlay_log.exists() else 0
+        if area < min(old_area, max(*lengths, logged)):
+            raise OSError(errno.EFBIG, "the stored writes do not fit the new size")
+        batches = ((AREAS + n * area, old.read(AREAS + n * old_area, length)) for n, length in enumerate(lengths))
+        with calls.timing(str(path)):
+            write_journal(path, area, chain([(0, old.read(0, AREAS))], batches))

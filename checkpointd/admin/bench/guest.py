@@ -13,7 +13,6 @@ from checkpointd.admin.bench.c_extension import ffi
 from checkpointd.admin.bench.engine import PAGE, SUSPEND_TIMEOUT_NS, BenchEngine, BenchError
 from checkpointd.daemon.signals import exit_on_signal
 from checkpointd.hypervisor.base import EXTENT_PAGES, Domain, EndReason, UnsafeOptions
-from checkpointd.hypervisor.capacity import mapping_limit
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate
 
@@ -112,10 +111,7 @@ class GuestEngine(BenchEngine):
         domain.enable_dirty_log()
         info = domain.info
         super().__init__(
-            domain.table,
-            info.nr_pfns,
-            min(arena_pages, info.nr_pfns),
-            mapping_budget=mapping_limit(info.hypervisor, info.nr_pfns * PAGE, None),
+            domain.table, info.nr_pfns, min(arena_pages, info.nr_pfns), mapping_budget=domain.mapping_limit(None)
         )
         self.calls = HypervisorCalls(domain.table)
         self._bases: dict[int, int] = {}  # addresses of the extents that map_again() has mapped, by their first pfn

@@ -7,11 +7,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from checkpointd.hypervisor.base import BlockedOutput, Hypervisor, UnsafeOptions
+from checkpointd.util.check_result import CheckResult
 from checkpointd.util.errors import CheckpointdError
 
 
 def is_available() -> bool:
     return True
+
+
+def check_privilege() -> Iterator[CheckResult]:
+    """Any user can run embedded guests."""
+    yield from ()
 
 
 def connect(run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:

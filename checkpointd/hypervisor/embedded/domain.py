@@ -20,7 +20,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.devices.net.packet_mirror import mirror_socket_pair
-from checkpointd.hypervisor.base import DomainInfo, EndReason, NullSupervisor, SavedConfig
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason, NullSupervisor, SavedConfig
 from checkpointd.hypervisor.embedded import protocol, records, toolstack
 from checkpointd.hypervisor.embedded.host import REASONS
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib
@@ -286,6 +286,10 @@ class EmbeddedDomain:
     @property
     def unsafe(self) -> list[Problem]:
         return []
+
+    def mapping_limit(self, wanted: int | None) -> int:
+        """The mapper itself enforces the limit of what one process can map."""
+        return max(self.info.nr_pfns, EXTENT_PAGES) * PAGE_SIZE if wanted is None else wanted
 
     @property
     def unlogged(self) -> frozenset[int]:

@@ -26,6 +26,7 @@ from checkpointd.hypervisor.base import (
     ReplicaView,
 )
 from checkpointd.hypervisor.capacity import available_memory
+from checkpointd.hypervisor.domain_facts import DomainFacts, EngineFacts
 from checkpointd.hypervisor.embedded import incoming, toolstack, volume
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
@@ -41,6 +42,7 @@ from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.util import codec
+from checkpointd.util.check_result import CheckResult, ok
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
@@ -282,6 +284,22 @@ class EmbeddedHypervisor:
 
     def free_memory(self) -> int:
         return available_memory()
+
+    def check_release(self) -> CheckResult:
+        return ok("hypervisor", "Embedded: guests are processes on this host.")
+
+    def inspect(self, info: DomainInfo, interval_ns: int) -> DomainFacts:
+        view = toolstack.query(info)
+        return DomainFacts(
+            info,
+            "paused" if view.paused else "running",
+            EngineFacts(None, alive=True) if view.engine else None,
+            eligibility=(ok("type", "embedded"),),
+            resources=(
+                ok("dirty log", "In use by the primary." if view.engine else "Available."),
+                ok("output", "Network output is buffered until its epoch is acknowledged."),
+            ),
+        )
 
     def check_colo(self, info: DomainInfo) -> None:
         return None

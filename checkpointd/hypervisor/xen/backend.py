@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Container, Iterator
 from pathlib import Path
 
 from checkpointd.hypervisor.base import BlockedOutput, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.lookup import locate
 from checkpointd.hypervisor.xen.core import versions
+from checkpointd.util.check_result import CheckResult, ok, refused
 from checkpointd.util.errors import UsageError
 
 
 def is_available() -> bool:
     return versions.is_dom0()
+
+
+def check_privilege() -> Iterator[CheckResult]:
+    from checkpointd.hypervisor.xen.inspection import PRIVCMD
+
+    if os.access(PRIVCMD, os.R_OK | os.W_OK):
+        yield ok("privilege", "This process can make hypercalls.")
+    else:
+        yield refused("privilege", "no-privilege", "This process cannot make hypercalls.", "Run it as root in dom0.")
 
 
 def connect(run_dir: Path, namespace: str, allow: UnsafeOptions) -> Hypervisor:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.net.base import NullOutput, OutputBuffer
 from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, UnsafeOptions
+from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.devices.attached import (
@@ -229,6 +230,9 @@ class XenDomain:
     @property
     def disks(self) -> MirroredDisks | None:
         return self._disks
+
+    def mapping_limit(self, wanted: int | None) -> int:
+        return inspection.mapping_limit(self.info.nr_pfns, wanted)
 
     @property
     def unlogged(self) -> frozenset[int]:

@@ -26,9 +26,10 @@ from checkpointd.hypervisor.base import (
     UnsafeOptions,
 )
 from checkpointd.hypervisor.capacity import available_memory, mappable
-from checkpointd.hypervisor.xen import inspection, tested_releases
+from checkpointd.hypervisor.domain_facts import DomainFacts
+from checkpointd.hypervisor.xen import inspection, preflight, tested_releases
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
-from checkpointd.hypervisor.xen.core import migration_detect, versions
+from checkpointd.hypervisor.xen.core import libraries, migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
@@ -42,8 +43,9 @@ from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
+from checkpointd.util.check_result import CheckResult
 from checkpointd.util.domain_info import MAX_PAGES
-from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
+from checkpointd.util.errors import CheckpointdError, HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, machine_boot
 
@@ -116,6 +118,18 @@ class XenHypervisor:
         if not migration_detect.is_guest(info.name, promoted=promoted):
             return False
         return promoted or not IncomingFiles(self._run_dir / "xen").is_orphan(self._xl_domains(), info)
+
+    def check_release(self) -> CheckResult:
+        failure = None
+        try:
+            tested_releases.require(self._libs, self._version, self._run_dir)
+        except CheckpointdError as error:
+            failure = error
+        loaded = sorted(path.name for path in libraries.loaded())
+        return preflight.check_release(self._version, loaded, failure, self._allow)
+
+    def inspect(self, info: DomainInfo, interval_ns: int) -> DomainFacts:
+        return preflight.evaluate(preflight.gather(self._libs, info, self._run_dir), self._allow, interval_ns)
 
     def check_colo(self, info: DomainInfo) -> Problem | None:
         return colo_problem(str(info.config["xl"]))

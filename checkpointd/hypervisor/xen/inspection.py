@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, mappable
 from checkpointd.hypervisor.xen.core import migration_detect, versions
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError
@@ -191,6 +192,13 @@ def _free_memory(xen: _Xen) -> int:
             "root in dom0."
         )
     return int(max(0, info.free_pages - info.outstanding_pages)) * PAGE_SIZE
+
+
+def mapping_limit(nr_pfns: int, wanted: int | None) -> int:
+    """Return Domain.mapping_limit() for a guest of this size. It is at most what one process can map."""
+    if wanted is None:
+        wanted = max(nr_pfns, EXTENT_PAGES) * PAGE_SIZE if is_pv_dom0() else MAPPED_WITH_MEMORY
+    return min(wanted, mappable())
 
 
 def is_pv_dom0() -> bool:

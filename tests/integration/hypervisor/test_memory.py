@@ -54,6 +54,14 @@ def test_harvest_modes(backend: EmbeddedRig, client: socket.socket) -> None:
     assert table.harvest(FINAL) == set()
 
 
+@pytest.mark.embedded_only(
+    "Xen's limit depends on dom0; test_mapping_limit_is_unlimited_except_in_a_pvh_dom0 covers it"
+)
+def test_mapping_limit_defaults_to_the_whole_guest(backend: EmbeddedRig) -> None:
+    domain, _ = backend.attach(backend.guest())
+    assert (domain.mapping_limit(None), domain.mapping_limit(5 << 20)) == (domain.info.nr_pfns * 4096, 5 << 20)
+
+
 def test_harvest_with_invalid_arguments_fails(backend: EmbeddedRig) -> None:
     domain, table = backend.attach(backend.guest("dirty:100@100"))
     assert table.harvest_status(CLEAN) == -errno.EINVAL  # the log is off

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -99,17 +100,34 @@ def test_package_imports_only_from_later_layers(package: str) -> None:
     assert {other for other in imported - {package} if LAYER_OF[other] <= LAYER_OF[package]} == set()
 
 
-def test_modules_have_no_import_cycle() -> None:
-    graph = {name: imported_modules(source) for name, source in MODULES.items()}
+def require_acyclic(graph: dict[str, set[str]]) -> None:
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         pytest.fail("import cycle: " + " imports ".join(reversed(error.args[1])))
 
 
+def test_modules_have_no_import_cycle() -> None:
+    require_acyclic({name: imported_modules(source) for name, source in MODULES.items()})
+
+
+def test_folders_have_no_import_cycle() -> None:
+    """A folder and its subfolder are two folders."""
+    folder = {name: module_name(source.parent) for name, source in MODULES.items()}
+    graph: dict[str, set[str]] = defaultdict(set)
+    for name, source in MODULES.items():
+        graph[folder[name]] |= {folder[other] for other in imported_modules(source)} - {folder[name]}
+    require_acyclic(graph)
+
+
+def test_only_commands_of_one_backend_import_it() -> None:
+    users = {name for name, source in MODULES.items() if any(map(BACKENDS.match, imported_modules(source)))}
+    outside = {name.removeprefix("checkpointd.") for name in users if not BACKENDS.match(name)}
+    assert outside == {"cli.guest", "cli.disk", "admin.bench.xl_remus"}
+
+
 @pytest.mark.parametrize("role", ["primary", "secondary"])
-def test_role_is_independent_of_hypervisor_backends(role: str) -> None:
-    assert {name for source in sources(role) for name in imported_modules(source) if BACKENDS.match(name)} == set()
+def test_role_names_no_hypervisor_backend(role: str) -> None:
     assert [source.name for source in sources(role) if re.search(r"""["'](xen|embedded)["']""", code(source))] == []
 
 

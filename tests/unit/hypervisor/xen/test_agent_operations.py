@@ -27,7 +27,7 @@ from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
-from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements
+from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements, xl
 from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
@@ -35,6 +35,7 @@ from checkpointd.util.proc import HostIdentity, identify
 from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.scripts import script
+from tests.support.fakes.xl_configs import xl_config
 from tests.support.processes import until
 
 NAME = f"/local/domain/{DOMID}/name"
@@ -333,6 +334,18 @@ def test_complete_shutdown_applies_on_reboot_only_with_permit(
     (tmp_path / "permit").rename(permit)
     problem = local.execute(a.CompleteShutdown(UUID))
     assert (len(restarts), "preserves it" in str(problem)) == ((1, False) if action == "restart" else (0, True))
+
+
+def test_inspect_reports_type_and_state_of_the_domain(
+    hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: inspection.XenDomainFacts(0, None, CpuPolicy()))
+    monkeypatch.setattr(xl, "configuration", lambda _: xl.XlConfig.of(xl_config("pvh")))
+    assert "was tested in the lab" in hypervisor.check_release().message
+    facts = hypervisor.inspect(info_of(), 0)
+    assert (facts.state, facts.engine, facts.eligibility[0].message) == ("running", None, "PVH")
+    hypervisor.pause(info_of())
+    assert hypervisor.inspect(info_of(), 0).state == "paused"
 
 
 def described(local: LocalHost, info: DomainInfo, monkeypatch: pytest.MonkeyPatch) -> HostReport:

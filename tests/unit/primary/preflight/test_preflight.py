@@ -9,18 +9,23 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.devices.block.capture.nbd_server import RING_BYTES
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.ha.ownership import Lineage, VolumeContent, VolumeRecord
-from checkpointd.hypervisor.base import Capacity, DomainInfo, HostIdentity
-from checkpointd.hypervisor.capacity import mapping_limit
+from checkpointd.hypervisor.base import PAGE_SIZE, Capacity, DomainInfo, HostIdentity, UnsafeOptions
+from checkpointd.hypervisor.domain_facts import EngineFacts
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.hypervisor.xen.core.versions import XenVersion
 from checkpointd.hypervisor.xen.devices.attached import Device
+from checkpointd.hypervisor.xen.inspection import mapping_limit
+from checkpointd.hypervisor.xen.preflight import GuestFacts, check_release, evaluate
 from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo
+from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.primary.preflight.client import clock_ahead
-from checkpointd.primary.preflight.facts import DomainFacts, EngineFacts, Facts, PeerFacts, PrimaryConfig
+from checkpointd.primary.preflight.facts import Facts, PeerFacts, PrimaryConfig
+from checkpointd.primary.preflight.gather import gather_local
 from checkpointd.primary.preflight.local_checks import exit_code, run_checks
 from checkpointd.secondary import preflight
 from checkpointd.secondary.guest.fencer import create_fence
@@ -46,13 +51,14 @@ from tests.support.fakes.xl_configs import xl_config
 from tests.support.records import failed_over
 
 MIB, GIB = 1 << 20, 1 << 30
-CONFIG = PrimaryConfig(32 * MIB, GIB, 256 * MIB, False, False, False, "standby:10946:10947", has_peer_fence=True)
+CONFIG = PrimaryConfig(32 * MIB, GIB, 256 * MIB, "standby:10946:10947", has_peer_fence=True)
 # A PVH guest of 160 MiB: its p2m has the hole below 4 GiB.
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 1_044_480, 40_960, "xen", HostIdentity("b", 0, 0))
 BITMAPS = 2 * INFO.nr_pfns  # bytes
 DIGESTS = 16 * INFO.ram_pages
 CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
-GUEST = DomainFacts(INFO, BuildInfo("pvh"), "running")
+NOTHING, EVERYTHING = UnsafeOptions(False, False, False), UnsafeOptions(True, True, True)
+GUEST = GuestFacts(INFO, BuildInfo("pvh"), "running")
 CAPACITY = Capacity(800 * MIB, 900 * MIB, "4.17", CPU)
 CHECK_REPLY = CheckReply(
     "0.1.0",
@@ -64,11 +70,16 @@ CHECK_REPLY = CheckReply(
     clock_ns=0,
 )
 PEER = PeerFacts(CHECK_REPLY, 1000)
-GOOD = Facts(CONFIG, "xen", "0.1.0", ("4.17", "4.20"), domain=GUEST, capacity=CAPACITY, peer=PEER)
+HOST = (ok("privilege", ""), check_release(XenVersion(4, 17), (), None, NOTHING))
+GOOD = Facts(CONFIG, "0.1.0", HOST, domain=evaluate(GUEST, NOTHING, 0), capacity=CAPACITY, peer=PEER)
 
 
-def with_guest(**changes: Any) -> Facts:
-    return replace(GOOD, domain=replace(GUEST, **changes))
+def with_guest(allow: UnsafeOptions = NOTHING, interval_ns: int = 0, **changes: Any) -> Facts:
+    return replace(GOOD, domain=evaluate(replace(GUEST, **changes), allow, interval_ns))
+
+
+def with_xen(minor: int, *loaded: str, failure: HypervisorError | None = None, allow: UnsafeOptions = NOTHING) -> Facts:
+    return replace(GOOD, host=(check_release(XenVersion(4, minor), loaded, failure, allow),))
 
 
 def fence_fields(reply: CheckReply) -> dict[str, object]:
@@ -129,8 +140,7 @@ def test_good_guest_and_hosts_pass_every_check() -> None:
 
 def test_colo_mode_is_refused_only_for_an_hvm_guest() -> None:
     def facts(kind: str, *, colo: bool) -> Facts:
-        guest = replace(GUEST, info=replace(INFO, config={"xl": xl_config(kind)}))
-        return replace(with_config(colo=colo), domain=guest)
+        return replace(with_config(colo=colo), colo_problem=colo_problem(xl_config(kind)))
 
     assert "device model" in is_refused(facts("hvm", colo=True), "COLO", UnsupportedGuestError).message
     assert result_of(facts("pvh", colo=True), "COLO").verdict is Verdict.OK
@@ -251,9 +261,8 @@ def test_unsafe_options_turn_device_refusals_into_warnings() -> None:
     result = is_refused(with_guest(devices=(disk(), VIF), obstacles=unbufferable), "output", UnsupportedGuestError)
     assert "a module is missing" in result.message
     assert result.hint.startswith("load it Alternatively, accept the risk with --unsafe-output")
-    allowed = replace(
-        with_guest(devices=(disk(writable=True), VIF), obstacles=unbufferable),
-        config=replace(CONFIG, unsafe_disk=True, unsafe_output=True),
+    allowed = with_guest(
+        replace(NOTHING, disk=True, output=True), devices=(disk(writable=True), VIF), obstacles=unbufferable
     )
     assert [result_of(allowed, name).verdict for name in ("disk", "output")] == [Verdict.WARNING] * 2
     assert exit_code(run_checks(allowed)) == 0
@@ -274,14 +283,13 @@ def test_replicated_disk_requires_kernel_modules() -> None:
 
 
 def test_persistent_grants_and_passthrough_are_always_refused() -> None:
-    everything = replace(CONFIG, unsafe_disk=True, unsafe_output=True, unsafe_untested_xen=True)
     for device, name in (
         (disk(persistent_grants=True), "disk"),
         (Device("pci", "0", "pci 0"), "passthrough"),
         (Device("vusb", "0", "vusb 0"), "passthrough"),
         (Device("vtpm", "0", "vtpm 0"), "device"),
     ):
-        is_refused(replace(with_guest(devices=(device,)), config=everything), name, UnsupportedGuestError)
+        is_refused(with_guest(EVERYTHING, devices=(device,)), name, UnsupportedGuestError)
 
 
 def test_absent_passthrough_and_disk_are_listed() -> None:
@@ -294,20 +302,20 @@ def test_absent_passthrough_and_disk_are_listed() -> None:
 
 def test_hypervisor_line_distinguishes_lab_and_self_test() -> None:
     assert "4.17 was tested in the lab" in result_of(GOOD, "hypervisor").message
-    found = result_of(replace(GOOD, capacity=replace(CAPACITY, xen="4.19"), peer=None), "hypervisor")
+    found = result_of(with_xen(19), "hypervisor")
     assert (found.verdict, "self-tested on this host" in found.message) == (Verdict.OK, True)
 
 
 def test_untested_xen_is_refused_unless_allowed() -> None:
     failure = HypervisorError("The dirty log misses a write.")
-    facts = replace(GOOD, capacity=replace(CAPACITY, xen="4.19"), peer=None, self_test_error=failure)
+    facts = with_xen(19, failure=failure)
     assert str(failure) in is_refused(facts, "hypervisor").message
-    demanded = replace(facts, config=replace(CONFIG, unsafe_untested_xen=True))
+    demanded = with_xen(19, failure=failure, allow=replace(NOTHING, untested=True))
     assert result_of(demanded, "hypervisor").verdict is Verdict.WARNING
 
 
 def test_loaded_libraries_are_listed_with_the_xen_version() -> None:
-    facts = replace(GOOD, libraries=("libxenctrl.so.4.17", "libxenstore.so.4.0"))
+    facts = with_xen(17, "libxenctrl.so.4.17", "libxenstore.so.4.0")
     assert "4.17" in result_of(facts, "hypervisor").message
     assert "libxenctrl.so.4.17, libxenstore.so.4.0" in result_of(facts, "hypervisor").message
     assert "libxenctrl" not in result_of(facts, "versions").message  # the other host's libraries are unknown
@@ -318,20 +326,18 @@ def test_other_release_is_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("hypervisor", "pv", "budget", "most"),
+    ("pv", "budget", "most"),
     [
-        ("embedded", False, None, 8 << 30),
-        ("xen", True, None, 8 << 30),
-        ("xen", False, None, 1 << 30),  # each mapped page uses a page of dom0
-        ("xen", False, 3 << 30, 3 << 30),
-        ("embedded", False, 5 << 20, 5 << 20),
+        (True, None, 8 << 30),
+        (False, None, 1 << 30),  # each mapped page uses a page of dom0
+        (False, 3 << 30, 3 << 30),
     ],
 )
 def test_mapping_limit_is_unlimited_except_in_a_pvh_dom0(
-    monkeypatch: pytest.MonkeyPatch, hypervisor: str, pv: bool, budget: int | None, most: int
+    monkeypatch: pytest.MonkeyPatch, pv: bool, budget: int | None, most: int
 ) -> None:
     monkeypatch.setattr("checkpointd.hypervisor.xen.inspection.is_pv_dom0", lambda: pv)
-    assert mapping_limit(hypervisor, 8 << 30, budget) == most
+    assert mapping_limit((8 << 30) // PAGE_SIZE, budget) == most
 
 
 def test_mapping_limit_reserves_mappings_for_hypercalls(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -341,13 +347,13 @@ def test_mapping_limit_reserves_mappings_for_hypercalls(monkeypatch: pytest.Monk
     monkeypatch.setattr("checkpointd.hypervisor.capacity._MAP_COUNT", count)
     monkeypatch.setattr("checkpointd.hypervisor.xen.inspection.is_pv_dom0", lambda: True)
     for budget in (None, 1 << 40):
-        assert mapping_limit("xen", 256 << 30, budget) == 32765 * (2 << 20)
+        assert mapping_limit((256 << 30) // PAGE_SIZE, budget) == 32765 * (2 << 20)
 
 
 def test_guest_beyond_the_map_count_is_a_warning() -> None:
-    guest = replace(GUEST, info=replace(INFO, ram_pages=(64 * GIB + 2 * MIB) // 4096))
+    facts = with_guest(info=replace(INFO, ram_pages=(64 * GIB + 2 * MIB) // 4096))
     capacity = replace(CAPACITY, memory_free=1 << 50, mappable=64 * GIB)
-    large = replace(GOOD, domain=guest, capacity=capacity, config=replace(CONFIG, mapping_budget=None))
+    large = replace(facts, capacity=capacity, config=replace(CONFIG, mapping_budget=None))
     result = result_of(large, "mappings")
     assert result.verdict is Verdict.WARNING
     assert "max_map_count=131072`" in result.hint
@@ -366,7 +372,7 @@ def test_memory_counts_every_allocation_of_the_primary() -> None:
     ballooned = replace(CAPACITY, ballooned=True)
     assert exit_code(run_checks(replace(GOOD, capacity=replace(ballooned, memory_free=need)))) == 0
     is_refused(replace(GOOD, capacity=replace(ballooned, memory_free=need - 1)), "memory")
-    with_disk = replace(GOOD, domain=replace(GUEST, devices=(disk(ours=True),)))
+    with_disk = with_guest(devices=(disk(ours=True),))
     is_refused(replace(with_disk, capacity=replace(ballooned, memory_free=need + RING_BYTES - 1)), "memory")
     assert exit_code(run_checks(replace(with_disk, capacity=replace(ballooned, memory_free=need + RING_BYTES)))) == 0
 
@@ -434,9 +440,11 @@ def test_unreachable_bulk_port_is_refused() -> None:
     is_refused(facts, "ports", WireError)
 
 
-def test_error_is_reported_with_its_class_as_code() -> None:
+def test_error_is_reported_with_its_class_as_code(monkeypatch: pytest.MonkeyPatch) -> None:
     error = HypervisorError("xenstored does not answer (No such file): is it running?")
-    result = is_refused(replace(GOOD, hypervisor_error=error), "hypervisor", HypervisorError)
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.backend.connect", Mock(side_effect=error))
+    facts, _ = gather_local(PrimaryOptions(domid=4, hypervisor="embedded"))
+    result = is_refused(facts, "hypervisor", HypervisorError)
     assert (result.code, result.message) == ("hypervisor-error", str(error))
 
 
@@ -444,11 +452,9 @@ def test_error_is_reported_with_its_class_as_code() -> None:
     ("name", "error", "change"),
     [
         ("checkpointd", NativeError("stale"), lambda e: {"native_error": e}),
-        ("hypervisor", HypervisorError("none"), lambda e: {"hypervisor_error": e, "domain": None, "capacity": None}),
         ("domain", NoSuchDomainError("none"), lambda e: {"domain": e}),
         ("keys", KeyFileError("no key"), lambda e: {"keys_error": e, "peer": None}),
         ("ports", WireError("no answer"), lambda e: {"peer": e}),
-        ("privilege", HypervisorError(""), lambda _: {"may_call_xen": False}),
     ],
 )
 def test_unavailable_fact_is_refused_with_its_error(name: str, error: Any, change: Any) -> None:
@@ -472,9 +478,10 @@ def test_unspecified_secondary_is_unknown() -> None:
     assert exit_code(run_checks(facts)) == 0
 
 
-def test_embedded_guest_skips_the_xen_checks() -> None:
-    guest = replace(GUEST, build=None, info=replace(INFO, hypervisor="embedded"))
-    facts = replace(GOOD, hypervisor="embedded", domain=guest)
+def test_embedded_guest_skips_the_xen_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.toolstack.query", lambda _: Mock(paused=False, engine=False))
+    hypervisor = EmbeddedHypervisor("primary", tmp_path)
+    facts = replace(GOOD, host=(hypervisor.check_release(),), domain=hypervisor.inspect(INFO, 0))
     names = {result.name for result in run_checks(facts)}
     assert exit_code(run_checks(facts)) == 0
     assert not {"privilege", "passthrough", "vNUMA"} & names
@@ -557,7 +564,7 @@ def test_embedded_guest_on_another_machine_needs_a_fence_command(tmp_path: Path)
 def test_protected_guest_passes_although_its_memory_is_taken() -> None:
     engine = EngineFacts(4711, alive=True, secondary=CONFIG.secondary)
     full = replace(GOOD, capacity=replace(CAPACITY, memory_free=MIB))
-    assert exit_code(run_checks(replace(full, domain=replace(GUEST, engine=engine)))) == 0
+    assert exit_code(run_checks(replace(full, domain=with_guest(engine=engine).domain))) == 0
 
 
 def test_engine_without_protection_is_refused_with_its_reason() -> None:
@@ -587,8 +594,6 @@ def test_untestable_requirement_is_unknown_and_not_refused() -> None:
 
 
 def test_policer_with_a_burst_below_two_intervals_warns() -> None:
-    facts = replace(
-        with_config(interval=100_000_000), domain=replace(GUEST, policers={"vif4.0": 10**7, "vif4.1": 10**9})
-    )
+    facts = with_guest(interval_ns=100_000_000, policers={"vif4.0": 10**7, "vif4.1": 10**9})
     result = result_of(facts, "policer")
     assert (result.verdict, "vif4.0" in result.message, "200 ms" in result.hint) == (Verdict.WARNING, True, True)

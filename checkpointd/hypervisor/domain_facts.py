@@ -1,0 +1,38 @@
+"""What a backend reports about a running guest for `checkpointd check` (Hypervisor.inspect)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from checkpointd.util.check_result import CheckResult
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.problem import Problem
+
+
+@dataclass(frozen=True, slots=True)
+class EngineFacts:
+    """The engine that is attached to a domain, or a dead one that has left its state file."""
+
+    pid: int | None  # None: unknown
+    alive: bool
+    # From the status of a running primary: its --secondary (None: no primary in this run directory has the guest), and
+    # why the guest is not protected.
+    secondary: str | None = None
+    problem: Problem | None = None
+
+    @property
+    def protects(self) -> bool:
+        """Whether the engine reports that the guest is protected."""
+        return self.alive and self.secondary is not None and not self.problem
+
+
+@dataclass(frozen=True, slots=True)
+class DomainFacts:
+    """The guest on its own host, with the results of the backend's own checks."""
+
+    info: DomainInfo
+    state: str  # "running", "paused", "suspended", "ended", "crashed"
+    engine: EngineFacts | None
+    eligibility: tuple[CheckResult, ...]  # whether a guest of this type can be protected at all
+    resources: tuple[CheckResult, ...]  # of its drivers, dirty log, devices and memory
+    write_log: int = 0  # bytes of this host's memory that the replication of its disks will take
