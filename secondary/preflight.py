@@ -15,7 +15,7 @@ from checkpointd.hypervisor.base import Hypervisor
 from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
 from checkpointd.secondary.guest.host import ReplicaFacts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
-from checkpointd.secondary.readiness import ReadinessCheck
+from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.util.check_result import first_refusal, refused
 from checkpointd.util.domain_info import DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, RefusedError, SplitBrainError

@@ -31,10 +31,16 @@ from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.term import TermRecord
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary import preflight
-from checkpointd.secondary.admission import LocalDomains, NotReadyError, refusal_code, refuse_clone, refuse_managed
 from checkpointd.secondary.disk import quiesce
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest import event_queue as commands
+from checkpointd.secondary.guest.admission import (
+    LocalDomains,
+    NotReadyError,
+    refusal_code,
+    refuse_clone,
+    refuse_managed,
+)
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.fencer import create_fence
@@ -42,13 +48,13 @@ from checkpointd.secondary.guest.host import Host, ReplicaFacts
 from checkpointd.secondary.guest.liveness import PeerTimeouts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.quarantine import Quarantine
+from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.secondary.guest.record_writer import RecordWriter, store_conflict
 from checkpointd.secondary.guest.switchover import reply_from_record
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.cluster import admits
-from checkpointd.secondary.readiness import ReadinessCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util import codec, failpoints
 from checkpointd.util.clock import Clock

@@ -1,6 +1,6 @@
 """The ownership record of one guest on one host, and all of its transitions. Pure.
 
-store.py stores the record, and arbiter.py decides by it.
+store.py stores the record, and start_rules.py decides by it.
 
 A *generation* is one host's uninterrupted period of running the guest, named by a random identifier (compare DRBD's
 user guide, "Generation Identifiers"). A new one begins whenever this host may accept writes that no other host will

@@ -520,7 +520,7 @@ class CheckReply:
     """The reply to a CheckRequest."""
 
     release: _ShortText  # of checkpointd
-    readiness: Annotated[tuple[_CheckResult, ...], Length(0, 32)]  # see secondary/readiness.py
+    readiness: Annotated[tuple[_CheckResult, ...], Length(0, 32)]  # see secondary/guest/readiness.py
     fence: FenceStatus
     guest_here: bool  # a domain with the guest's UUID exists on this host
     starts_at_boot: bool  # a domain with the guest's UUID or name is started when this host boots

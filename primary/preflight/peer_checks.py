@@ -1,4 +1,4 @@
-"""Turns the secondary's reply into results (pure). The rules for its host are in secondary/readiness.py."""
+"""Turns the secondary's reply into results (pure). The rules for its host are in secondary/guest/readiness.py."""
 
 from __future__ import annotations
 

@@ -12,11 +12,11 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.base import Hypervisor
-from checkpointd.secondary.admission import LocalDomains
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.guest.admission import LocalDomains
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
+from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.secondary.guest.record_writer import RecordWriter
-from checkpointd.secondary.readiness import ReadinessCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity

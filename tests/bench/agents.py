@@ -49,7 +49,7 @@ from checkpointd.cli.main import main
 from checkpointd.cluster.local import resource_manager
 from tests.support.fakes.local_host import FakeLocalHost
 
-local_host.LocalHost = lambda host, **_: FakeLocalHost(host.id, lambda: Path(sys.argv[1]).read_text().split())
+resource_manager.LocalHost = lambda host, **_: FakeLocalHost(host.id, lambda: Path(sys.argv[1]).read_text().split())
 sys.exit(main(["agent", "--no-metrics", "--log-level=error", "--timeout-factor=10", *sys.argv[2:]]))
 """
 

@@ -75,7 +75,7 @@ def test_rollback_that_its_own_host_cannot_detect_is_refused_by_the_peer(hosts: 
     alpha.shut_down(guest, primary)
     alpha.volume.write_bytes(backup)
     alpha.patch(
-        "from checkpointd.devices.block.tracking import evidence\n"
+        "from checkpointd.devices.block.tracking import write_evidence as evidence\n"
         "evidence.matches, evidence.written_since = lambda *_: True, lambda *_, closed: False"
     )
     assert_refused(alpha.try_boot(), "has writes that are missing")

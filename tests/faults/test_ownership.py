@@ -359,7 +359,7 @@ def protect_stale_disk(alpha: Host, beta: Host) -> None:
     assert_split_brain(alpha, beta, NEWER)
 
 
-ARBITER = "from checkpointd.ha import arbiter"
+RULES = "from checkpointd.ha import start_rules"
 PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
     "containment-assumed": (
         "from checkpointd.ha import containment; containment.compare = lambda *evidence: containment.Comparison()",
@@ -367,7 +367,7 @@ PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
         "the only copy was overwritten",
     ),
     "consent-skipped": (
-        f"{ARBITER}; arbiter.may_overwrite = lambda *arguments, created: None",
+        f"{RULES}; start_rules.may_overwrite = lambda *arguments, created: None",
         protect_onto_foreign_file,
         "the only copy was overwritten",
     ),

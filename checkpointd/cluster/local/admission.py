@@ -17,7 +17,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.primary.preflight.gather import gather_local
 from checkpointd.primary.preflight.local_checks import run_checks
-from checkpointd.secondary.readiness import ReadinessCheck
+from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.util.check_result import Verdict
 from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem

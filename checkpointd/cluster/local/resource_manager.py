@@ -546,7 +546,7 @@ class LocalHost:
         refusal, after which nothing has changed. `overwrite`: see volumes.provided().
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
-        from checkpointd.secondary.readiness import ReadinessCheck
+        from checkpointd.secondary.guest.readiness import ReadinessCheck
 
         info = spec.info
         if info.host.is_machine:  # the guest's last known domain may have been on this host

@@ -15,9 +15,9 @@ from tests.support.timeouts import ALL, LONG, expiring
 SHORT = 30.0  # s; a machine that delays a process for longer also exceeds the limits of the tests
 DEFINITION = re.compile(r"^(\w*(?:TIMEOUT|GRACE|PATIENCE))(?:: Final)? = (\S+)", re.MULTILINE)
 UNCHANGED = {
-    "block.nbd_device.TIMEOUT": "the kernel applies it, and the tests have a fake",
-    "block.nbd_machine.STOPPED_TIMEOUT": "runs only while the server is stopped by a signal",
-    "block.nbd_server.EXIT_TIMEOUT": "the server is then killed, with the same result",
+    "devices.block.nbd_device.TIMEOUT": "the kernel applies it, and the tests have a fake",
+    "devices.block.capture.nbd_machine.STOPPED_TIMEOUT": "runs only while the server is stopped by a signal",
+    "devices.block.capture.nbd_server.EXIT_TIMEOUT": "the server is then killed, with the same result",
     "hypervisor.embedded.host.DRAIN_TIMEOUT": "always expires if output is buffered; clients repeat their requests",
     "hypervisor.xen.last_domain.RECREATE_TIMEOUT": "its tests pass a clock",
     "hypervisor.xen.recovery.supervisor.EMULATOR_TIMEOUT": "the next attempt continues the request",

@@ -1,8 +1,8 @@
 """Decides from its configuration whether a Xen guest can be protected (pure). Used by the engine and by `check`.
 
-Not every device appears in xenstore (devices.py): QEMU arguments, host USB devices, I/O ports and interrupts exist only
-in the configuration. The lists here are allow-lists. An unlisted setting is refused unless it is disabled, so that a
-later Xen release cannot add a way around the checkpoint unnoticed.
+Not every device appears in xenstore (devices/attached.py): QEMU arguments, host USB devices, I/O ports and interrupts
+exist only in the configuration. The lists here are allow-lists. An unlisted setting is refused unless it is disabled,
+so that a later Xen release cannot add a way around the checkpoint unnoticed.
 
 The keys are those of libxl's JSON (tools/libs/light/libxl_types.idl of Xen 4.17 to 4.20), as printed by `xl list -l`
 and `xl -N create`.

@@ -65,7 +65,7 @@ import os, sys
 from checkpointd.cli import main
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
-from checkpointd.secondary import readiness
+from checkpointd.secondary.guest import readiness
 from tests.system.xen.inside.test_scratch import with_longer_lapic
 finish = ContextCheck.finish
 ContextCheck.finish = lambda self, tail: finish(self, with_longer_lapic(tail) if os.path.exists(sys.argv[1]) else tail)
@@ -157,10 +157,10 @@ def test_self_test_with_planted_fault_is_refused(
 def test_self_test_in_the_sandbox_of_the_primary_passes() -> None:
     sandbox = ("ProtectSystem=strict", "PrivateTmp=yes", "NoNewPrivileges=yes", "ProtectKernelTunables=yes")
     script = (
-        "from checkpointd.hypervisor.xen import lib, versions\n"
-        "from checkpointd.hypervisor.xen.scratch import evidence, self_test\n"
+        "from checkpointd.hypervisor.xen.core import lib, versions\n"
+        "from checkpointd.hypervisor.xen import self_test, tested_releases\n"
         "self_test.run(lib.open_libs(), versions.running())\n"
-        "evidence.identity(versions.running())\n"
+        "tested_releases.identity(versions.running())\n"
     )
     unit = ("systemd-run", "--quiet", "--pipe", "--wait", "--collect", *(f"--property={each}" for each in sandbox))
     subprocess.run([*unit, sys.executable, "-c", script], stdin=subprocess.DEVNULL, check=True, timeout=LIMIT)

@@ -142,7 +142,7 @@ def test_other_requests_get_correct_replies(host: HostWithDisks) -> None:
     assert records(write_log.take(write_log.close_epoch())[0]) == [(1, 0, 1 << 20), (1, 1 << 20, 2 << 20)]
 
 
-@pytest.mark.expiring("block.nbd_server.RING_FULL_TIMEOUT")
+@pytest.mark.expiring("devices.block.capture.nbd_server.RING_FULL_TIMEOUT")
 def test_full_write_log_requests_an_epoch_and_does_not_block_the_guest(host: HostWithDisks) -> None:
     client = host.start_engine()
     client.write_log.start()

@@ -247,7 +247,7 @@ def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def recreated(libraries: Path, config: str, *words: str) -> subprocess.CompletedProcess[str]:
     """Run the program with fake libraries that log their calls."""
     script = (
-        "import sys; from checkpointd.hypervisor.xen import versions;"
+        "import sys; from checkpointd.hypervisor.xen.core import versions;"
         "from checkpointd.hypervisor.xen.toolstack import recreate;"
         "versions.running = lambda: versions.XenVersion(4, 17); sys.exit(recreate.main())"
     )

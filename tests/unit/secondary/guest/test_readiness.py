@@ -14,7 +14,7 @@ from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.hypervisor.xen.restore import feed
-from checkpointd.secondary.readiness import XL_ROUNDS, HostFacts, ReadinessCheck, assess
+from checkpointd.secondary.guest.readiness import XL_ROUNDS, HostFacts, ReadinessCheck, assess
 from checkpointd.secondary.replica.image import DISK_RESERVE
 from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.util.check_result import MIB, Verdict, first_refusal
