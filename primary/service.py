@@ -309,6 +309,7 @@ class PrimaryService:
         return replace(
             self._stats.add_to(status),
             unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
+            standby_ready=ack is not None and ack.ready,
             sent_bytes=self._sender.sent_bytes,
             staged_bytes=self._sender.staged_bytes,
             secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
@@ -348,7 +349,7 @@ class PrimaryService:
             domain=info.name,
             domid=info.domid,
             hypervisor=info.hypervisor,
-            state=str(machine.state),
+            state=machine.state,
             since=since,
             reason=machine.reason,
             not_ready=self._readiness(since, colo),

@@ -14,6 +14,7 @@ from checkpointd.admin import daemons, ownership_overrides
 from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
+from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha.ownership import Copy
@@ -98,7 +99,7 @@ def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_
         [f"no message has arrived from the secondary at {status.peer} {period}"],
         [ownership_overrides.peer_is_off(status.peer or "")],
     )
-    if status.state == "handed-over":
+    if status.state is PrimaryState.HANDED_OVER:
         report.unverified.append(ownership_overrides.NOT_RUN_SINCE_HANDOVER)
     return report
 

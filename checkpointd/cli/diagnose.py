@@ -24,16 +24,18 @@ from typing import Final
 
 from checkpointd import __version__
 from checkpointd.admin import daemons
+from checkpointd.admin.status import reader
 from checkpointd.cli import arguments
 from checkpointd.daemon import fence_tables, history, paths, registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.units import BadValueError, format_size
 from checkpointd.util import codec
+from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.proc import is_trusted
 
 DESCRIPTION = """\
 Collect the data for a bug report in one archive: versions, configuration, status, history, logs, and the messages of
-the kernel and Xen. The command also works when no daemon is running. It changes nothing and sends nothing.
+the kernel and Xen. The command also works when no daemon is running. It changes nothing and uploads nothing.
 
 The archive contains no keys, passwords, guest memory or disk contents. It does contain the names and addresses of
 hosts and guests."""
@@ -250,7 +252,12 @@ def _related_pids() -> Iterator[str]:
 
 
 def status(host: HostPaths) -> str:
-    return json.dumps(codec.encode(daemons.host_overview(host.run_dir, host.state_dir)), indent=1)
+    try:
+        with reader(host.run_dir, host.state_dir) as read:
+            found = codec.encode(read())
+    except CheckpointdError as error:  # the membership or the key is unusable; the daemons may still respond
+        found = {"error": str(error), "daemons": [codec.encode(each) for each in daemons.query_all(host.run_dir)]}
+    return json.dumps(found, indent=1)
 
 
 def cluster(host: HostPaths) -> str:

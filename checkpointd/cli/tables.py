@@ -2,22 +2,46 @@
 
 from __future__ import annotations
 
-import textwrap
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from checkpointd.cli.stdio import printable
 from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
 
-WIDTH: Final = 100  # columns
+WIDTH: Final = 80  # columns
 MIN_NAME_WIDTH: Final = 8  # columns
-NAME_HEADS: Final = ("GUEST", "REPLICA", "PEER", "HOST", "STANDBY")  # columns that may be shortened
+NAME_HEADS: Final = ("GUEST", "HOST", "STANDBY")  # columns that may be shortened
 UNITS: Final = (("d", 24 * HOUR), ("h", HOUR), ("m", MINUTE), ("s", SECOND), ("ms", MILLISECOND), ("us", MICROSECOND))
+_WORD: Final = re.compile(r"(?:`[^`]*`|\S)+")  # a command in backticks is one word
 
 
-def wrapped(note: str, indent: int = 2) -> list[str]:
-    """Wrap a note at WIDTH, with a hanging indent."""
-    return textwrap.wrap(printable(note), WIDTH, subsequent_indent=" " * indent, break_on_hyphens=False)
+def wrapped(text: str, label: str = "", indent: int = 2) -> list[str]:
+    """Wrap `label` and `text` at WIDTH, with a hanging indent. A command in backticks can be pasted into a shell."""
+    lines = [label]
+    for number, word in enumerate(_WORD.findall(printable(text))):
+        joined = lines[-1] + " " * bool(number) + word
+        if len(joined) <= WIDTH:
+            lines[-1] = joined
+        elif "`" in word:
+            lines += _continued(" " * indent + word)
+        else:
+            room = WIDTH - indent
+            first, *rest = (word[start : start + room] for start in range(0, len(word), room))
+            lines.append((" " * indent if number else lines.pop()) + first)
+            lines += (" " * indent + part for part in rest)
+    return [line.rstrip() for line in lines if line]
+
+
+def _continued(command: str) -> Iterator[str]:
+    """Split a command with the shell's line continuation, between two arguments if possible."""
+    room = WIDTH - 2  # a closing quote and the backslash
+    while len(command) > WIDTH:
+        end = command.rfind(" ", room // 4, room) + 1 or room
+        quote = re.sub(r"""'[^']*'|"[^"]*"|[^'"]|(.).*""", r"\1", command[:end])  # the one that is still open
+        yield f"{command[:end]}{quote}\\"
+        command = quote + command[end:]
+    yield command
 
 
 def duration(nanoseconds: float | None) -> str:
@@ -29,12 +53,12 @@ def duration(nanoseconds: float | None) -> str:
     return f"{value:.1f}{name}" if value < 10 and name in ("ms", "s") and value % 1 else f"{int(value)}{name}"
 
 
-def table(heads: Sequence[str], rows: Sequence[Mapping[str, str]], width: int) -> list[str]:
-    """Align the columns `heads` of `rows` within `width`, shortening names and addresses if necessary."""
-    cells = [heads, *([printable(row.get(head, "-")) for head in heads] for row in rows)]
+def table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Align `rows` below `heads` within WIDTH, shortening names and addresses if necessary."""
+    cells = [heads, *([printable(cell) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     names = [column for column, head in enumerate(heads) if head in NAME_HEADS]
-    while sum(widths) + 2 * (len(widths) - 1) > width:
+    while sum(widths) + 2 * (len(widths) - 1) > WIDTH:
         widest = max(names, key=lambda column: widths[column])
         if widths[widest] <= MIN_NAME_WIDTH:
             break

@@ -1,45 +1,28 @@
 """Derives the state of the cluster, as an operator sees it, from etcd's content and the hosts' reports. Pure.
 
-`checkpointd status` prints the summary, and the agent exports it as metrics. The comment on each field of the summary
-classes is its description in the reference manual.
+The agent exports the summary as metrics. admin/status.py adds the hosts and guests of pairs to it. The comment on each
+field of the serializable classes is its description in the reference manual.
 """
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
-from typing import Final, TypeAlias
+from typing import Final
 
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest
-from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.states import GuestState, PrimaryState
+from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, Verdict, worst
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 # The states of a replica with which the standby can still take the guest over.
 _TAKING_OVER: Final = (ReplicaState.PEER_LOST, ReplicaState.CLAIMING, ReplicaState.CLAIMED, ReplicaState.PROMOTING)
-
-
-class GuestState(StrEnum):
-    """The state of a guest in the cluster."""
-
-    PROTECTED = "protected"  # the standby has a current replica
-    SYNCING = "syncing"  # the guest runs, and is being copied to its standby
-    UNPROTECTED = "unprotected"  # the guest runs, and would not survive the loss of its host
-    SWITCHING = "switching"  # a failover, a switchover or a boot is in progress
-    BLOCKED = "blocked"  # the guest should run, and does not serve clients
-    STOPPED = "stopped"  # the guest was shut down
-
-
-class Health(StrEnum):
-    """The state of the whole cluster."""
-
-    HEALTHY = "healthy"
-    DEGRADED = "degraded"  # a guest is not protected, or a host or an etcd member is down
-    CRITICAL = "critical"  # a guest is blocked, or no ownership can change
+_UNRESPONSIVE: Final = GuestState.UNKNOWN, Problem("daemon-unresponsive", "Its primary or secondary does not respond.")
 
 
 @serializable
@@ -56,14 +39,14 @@ class EtcdSummary:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostSummary:
-    """A host of the cluster."""
+    """A member of the cluster, or a host of a pair."""
 
-    name: str  # as given to `cluster join`
-    id: str  # derived from its key
-    address: str  # at which the other hosts reach it
-    up: bool  # whether its agent responds
+    name: str  # as given to `cluster join`; in a pair, this host's name or the peer's address
+    id: str | None = None  # derived from its key; null in a pair
+    address: str | None = None  # at which the other hosts reach it
+    up: bool | None  # whether its agent responds; for a peer, true while it is connected and otherwise null
     drain: Drain | None = None  # why it is drained: `operator` or `shutdown`; null if it is not
-    version: str = ""  # of checkpointd; empty if the host is down
+    version: str = ""  # of checkpointd; empty unless its agent responds
     free_memory: int | None = None  # bytes available for a further replica
     guests: int = 0  # the number of guests that it owns
     replicas: int = 0  # the number of guests of which it is the standby
@@ -72,20 +55,28 @@ class HostSummary:
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestSummary:
-    """A guest of the cluster."""
+    """A guest, with its owner and its standby."""
 
     name: str  # the guest's name
     uuid: str  # stable across reboots and failovers
-    state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked` or `stopped`
+    domid: int | None = None  # its domain ID on its owner
+    arbiter: ArbiterKind = ArbiterKind.CLUSTER  # what decides its failover: `pair` or `cluster`
+    state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked`, `stopped` or `unknown`
     detail: Problem | None = None  # why it is in that state, and what to do; usually null if it is protected
-    host: str  # the name of its owner
+    split_brain: Problem | None = None  # how this host's copy has diverged; the guest may be protected elsewhere
+    start_refusal: Problem | None = None  # why a guest of a pair that has no daemon here must not boot here
+    host: str  # the name of its owner, or `unknown`
     standby: str | None = None  # the name of its standby
     term: int = 0  # increases with each change of the owner or the standby
     cause: Cause | None = None  # `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
     lag_ns: int | None = None  # the work that a failover would lose; null also if it would promote the secondary VM
     options: tuple[str, ...] = ()  # the flags that were given to `protect`
-    primary: PrimaryStatus | None = None  # the guest on its owner
-    replica: ReplicaStatus | None = None  # the guest on its standby
+    primary: PrimaryStatus | None = None  # the guest on its primary; in a pair, only if that runs on this host
+    replica: ReplicaStatus | None = None  # the guest on its secondary; in a pair, only if that runs on this host
+
+    @property
+    def roles(self) -> list[GuestStatus]:
+        return [role for role in (self.primary, self.replica) if role]
 
     @property
     def can_move(self) -> bool:
@@ -93,26 +84,25 @@ class GuestSummary:
         return self.state is GuestState.PROTECTED or bool(self.detail and self.detail.code == "volume-path-changed")
 
 
-@serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSummary:
     """The cluster."""
 
-    health: Health  # `healthy`, `degraded` or `critical`
-    protected: bool  # whether every guest that should run is protected, and a failover is possible
-    etcd: EtcdSummary  # etcd, as seen from this host
-    frozen: Problem | None = None  # why no ownership may change
-    hosts: tuple[HostSummary, ...] = ()  # by name
-    guests: tuple[GuestSummary, ...] = ()  # by name
+    etcd: EtcdSummary
+    frozen: Problem | None  # why no ownership may change
+    hosts: tuple[HostSummary, ...]  # by name
+    guests: tuple[GuestSummary, ...]  # by name
+    left: Mapping[str, int]  # the last term of each guest that has left the cluster, by UUID
 
-    def limited_to(self, uuids: Container[str]) -> ClusterSummary:
-        """Return the summary with only these guests. `protected` then refers to them, and `health` still to all."""
-        guests = tuple(guest for guest in self.guests if guest.uuid in uuids)
-        return replace(self, guests=guests, protected=self.etcd.quorum and not self.frozen and _all_protected(guests))
-
-
-def _all_protected(guests: Iterable[GuestSummary]) -> bool:
-    return all(guest.state in (GuestState.PROTECTED, GuestState.STOPPED) for guest in guests)
+    @property
+    def problems(self) -> Iterator[Problem]:
+        """Why no guest of the cluster can fail over."""
+        if not self.etcd.quorum:
+            message = "No guest of the cluster can fail over without etcd. This status is from the hosts' records."
+            yield Problem("no-quorum", f"{message} {self.etcd.error}")
+        if frozen := self.frozen:
+            message = f"The cluster is frozen, so none of its guests can fail over. {frozen.message}"
+            yield replace(frozen, message=message)
 
 
 def summarize(
@@ -124,15 +114,16 @@ def summarize(
     """Summarize the cluster. Guests that were unprotected with `checkpointd unprotect` are omitted.
 
     `state` may be out of date. `reports`: of the hosts whose agents respond, including this one. `statuses`: the guests
-    of each host's daemons, which add the lag, the progress of a sync, and the reasons why a failover would fail.
+    of each host's daemons, which add the lag, the progress of a sync, and the reasons why a failover would fail. None:
+    they were not queried.
     """
     views = [
-        _GuestView(uuid, guest, state, reports, etcd, statuses or {})
+        _GuestView(uuid, guest, state, reports, etcd, statuses)
         for uuid, guest in state.guests.items()
         if guest.spec.desired is not Desired.UNMANAGED
     ]
     unreadable = [
-        GuestSummary(name=uuid, uuid=uuid, state=GuestState.UNPROTECTED, detail=problem, host="unknown")
+        GuestSummary(name=uuid, uuid=uuid, state=GuestState.UNKNOWN, detail=problem, host="unknown")
         for uuid, problem in state.frozen_guests.items()
         if uuid not in state.guests
     ]
@@ -151,17 +142,18 @@ def summarize(
         )
         for id_, host in sorted(state.hosts.items(), key=lambda item: item[1].name)
     ]
-    can_change_records = etcd.quorum and state.frozen is None
-    protected = can_change_records and _all_protected(guests)
-    if not can_change_records or any(guest.state is GuestState.BLOCKED for guest in guests):
-        health = Health.CRITICAL
-    elif protected and not etcd.unhealthy and all(host.up for host in hosts):
-        health = Health.HEALTHY
+    left = {uuid: guest.record.term for uuid, guest in state.guests.items() if guest.spec.desired is Desired.UNMANAGED}
+    return ClusterSummary(etcd=etcd, frozen=state.frozen, hosts=tuple(hosts), guests=tuple(guests), left=left)
+
+
+def lag_ns(state: GuestState, primary: PrimaryStatus | None, replica: ReplicaStatus | None) -> int | None:
+    """Return the work that a failover would lose. None: it is not possible, or would promote the secondary VM."""
+    if replica:
+        promotes_vm = replica.copy_to_promote == "secondary-vm"
     else:
-        health = Health.DEGRADED
-    return ClusterSummary(
-        health=health, protected=protected, etcd=etcd, frozen=state.frozen, hosts=tuple(hosts), guests=tuple(guests)
-    )
+        promotes_vm = bool(primary and primary.colo and primary.colo.mode == "colo")
+    role = primary or replica
+    return role.epoch_age_ns if role and state is GuestState.PROTECTED and not promotes_vm else None
 
 
 def newest_record(uuid: str, record: TermRecord, reports: Mapping[HostId, HostReport]) -> TermRecord:
@@ -177,17 +169,14 @@ def host_name(state: ClusterState, host: HostId) -> str:
 
 def sync_progress(primary: PrimaryStatus) -> str:
     """Format the progress of a full sync: ``disks 40%, memory 0%``. Empty until the sync has started."""
-    if primary.state == "connecting":
+    if primary.state is PrimaryState.CONNECTING:
         return ""
     parts = []
     if (disks := primary.disks) and disks.bytes:
-        parts.append(f"disks {100 * (disks.bytes - disks.out_of_sync_bytes) // disks.bytes}%")
+        parts.append(f"disks {disks.percent_in_sync}%")
     if primary.ram_pages:
         parts.append(f"memory {min(100, 100 * primary.copied_pages // primary.ram_pages)}%")
     return ", ".join(parts)
-
-
-_Verdict: TypeAlias = tuple[GuestState, Problem | None]
 
 
 class _GuestView:
@@ -200,10 +189,11 @@ class _GuestView:
         state: ClusterState,
         reports: Mapping[HostId, HostReport],
         etcd: EtcdSummary,
-        statuses: Mapping[HostId, Sequence[GuestStatus]],
+        statuses: Mapping[HostId, Sequence[GuestStatus]] | None,
     ) -> None:
         self.record = record = newest_record(uuid, guest.record, reports)
         self._uuid, self._spec, self._state, self._quorum = uuid, guest.spec, state, etcd.quorum
+        self._has_statuses = statuses is not None
         self._owner_name = host_name(state, record.owner)
         self._standby_name = host_name(state, record.standby) if record.standby else None
 
@@ -211,7 +201,7 @@ class _GuestView:
             return reports[host].guests.get(uuid, GuestReport()) if host is not None and host in reports else None
 
         def statuses_of(host: HostId | None) -> list[GuestStatus]:
-            return [each for each in statuses.get(host or "", ()) if each.uuid == uuid]
+            return [each for each in (statuses or {}).get(host or "", ()) if each.uuid == uuid]
 
         self._owner, self._standby = report_of(record.owner), report_of(record.standby)  # None: the agent is down
         self._primary = next((each for each in statuses_of(record.owner) if isinstance(each, PrimaryStatus)), None)
@@ -219,18 +209,17 @@ class _GuestView:
 
     def summary(self) -> GuestSummary:
         state, detail = self._verdict()
-        promotes_vm = self._secondary is not None and self._secondary.copy_to_promote == "secondary-vm"
-        lagging = self._primary if state is GuestState.PROTECTED and not promotes_vm else None
         return GuestSummary(
             name=self._spec.name,
             uuid=self._uuid,
+            domid=self._primary.domid if self._primary else None,
             state=state,
             detail=detail,
             host=self._owner_name,
             standby=self._standby_name,
             term=self.record.term,
             cause=self.record.cause,
-            lag_ns=lagging.epoch_age_ns if lagging else None,
+            lag_ns=lag_ns(state, self._primary, self._secondary),
             options=tuple(f"--{name}={value}" for name, value in sorted(self._spec.options.items())),
             primary=self._primary,
             replica=self._secondary,
@@ -242,7 +231,7 @@ class _GuestView:
         replica = self._standby.replica if self._standby else None
         return replica if replica and replica.term == self.record.term else None
 
-    def _verdict(self) -> _Verdict:
+    def _verdict(self) -> Verdict:
         owner = self._owner
         if self._spec.desired is Desired.STOPPED and (owner is None or owner.domain is not DomainState.RUNNING):
             hint = f"To boot it, run `checkpointd start {shlex.quote(self._spec.name)}`."
@@ -255,7 +244,7 @@ class _GuestView:
             return self._running(owner)
         return self._not_running(owner)
 
-    def _without_owner(self) -> _Verdict:
+    def _without_owner(self) -> Verdict:
         replica, owner, standby = self._replica, self._owner_name, self._standby_name
         if replica and replica.state is ReplicaState.STANDBY:
             return GuestState.UNPROTECTED, _agent_down(owner, f"The loss of {standby} would block the guest's output.")
@@ -267,7 +256,7 @@ class _GuestView:
             f"Start {owner} or its agent. If it is lost for good, see `checkpointd runbook owner-unreachable`.",
         )
 
-    def _not_running(self, owner: GuestReport) -> _Verdict:
+    def _not_running(self, owner: GuestReport) -> Verdict:
         name = self._owner_name
         if (replica := self._replica) and replica.state in _TAKING_OVER:
             return self._failing_over(f"Failing over to {self._standby_name}.")
@@ -285,7 +274,7 @@ class _GuestView:
             return GuestState.BLOCKED, Problem("guest-paused", message, "If you have paused it, unpause it there.")
         return self._pending("booting", f"Booting on {name}.")
 
-    def _running(self, owner: GuestReport) -> _Verdict:
+    def _running(self, owner: GuestReport) -> Verdict:
         engine, replica, standby = owner.engine, self._replica, self._standby_name
         current = engine.state if engine and engine.term == self.record.term else None
         if current is EngineState.PROTECTED and replica and replica.state is ReplicaState.STANDBY:
@@ -302,25 +291,24 @@ class _GuestView:
             message = f"{moved}Waiting for a standby."
             return GuestState.UNPROTECTED, self._obstacle(message) or Problem("awaiting-standby", message)
         if current is EngineState.UNRESPONSIVE or (replica and replica.state is ReplicaState.UNRESPONSIVE):
-            return GuestState.UNPROTECTED, Problem("daemon-unresponsive", "Its primary or secondary does not respond.")
+            return _UNRESPONSIVE
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
         return GuestState.SYNCING, Problem("copying", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
 
-    def _replicating(self, owner: GuestReport) -> _Verdict:
+    def _replicating(self, owner: GuestReport) -> Verdict:
         """Return the verdict for a guest whose engine and replica agree in the record's term."""
         if frozen := self._state.frozen_guests.get(self._uuid):
             return GuestState.UNPROTECTED, frozen
-        for status in (self._primary, self._secondary):
-            if status and status.not_ready and status.not_ready.code == "readiness-check-pending":
-                return GuestState.SYNCING, Problem("copying", f"Completing the copy to {self._standby_name}.")
-            if status and status.not_ready:
-                return GuestState.UNPROTECTED, status.not_ready
+        if self._has_statuses:
+            verdict = worst(role.verdict if role else _UNRESPONSIVE for role in (self._primary, self._secondary))
+            if verdict[0] is not GuestState.PROTECTED:
+                return verdict
         if self._spec.move_to == self.record.standby and self._obstacle("") is None:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
         # The owner's problem may be a failed switchover. A lost quorum is shown once, for the whole cluster.
         return GuestState.PROTECTED, None if self._obstacle("") else owner.problem
 
-    def _failing_over(self, message: str) -> _Verdict:
+    def _failing_over(self, message: str) -> Verdict:
         """Return the verdict for a standby that has lost the owner. A defective replica waits for an operator."""
         status = self._secondary
         vm = status.secondary_vm if status and status.copy_to_promote != "disks" else None
@@ -329,7 +317,7 @@ class _GuestView:
             return GuestState.BLOCKED, Problem(defect.code, f"{self._standby_name}: {defect.message}", hint)
         return self._pending("failing-over", message)
 
-    def _pending(self, code: str, message: str) -> _Verdict:
+    def _pending(self, code: str, message: str) -> Verdict:
         """Return the verdict for a guest that serves no client until a compare-and-swap has succeeded."""
         if obstacle := self._obstacle(message):
             return GuestState.BLOCKED, obstacle

@@ -30,6 +30,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, StateSetMetricFamily
 
 from checkpointd import __version__
+from checkpointd.daemon.states import RoleState
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, ReplicaDiskStatus, ReplicaStatus, ScrubStatus
 from checkpointd.daemon.status_snapshot import Status, StatusSnapshot, is_protected
 from checkpointd.wire.messages import Divergence
@@ -139,11 +140,11 @@ class Metrics:
 class GuestMetrics(Metrics, Generic[Status]):
     """The per-guest metrics that the primary and the secondary share."""
 
-    def __init__(self, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, states: Sequence[RoleState], clock: Callable[[], float] = time.time) -> None:
         super().__init__(clock)
         self.alarms = 0  # raised so far; a scrape shows them with the next snapshot
         self._alarms_lock = threading.Lock()
-        self._states = [str(state) for state in states]
+        self._states = states
         self._read_snapshot: Callable[[], StatusSnapshot[Status] | None] = lambda: None
         self.registry.register(self)  # first, so that no counter in a scrape is older than its snapshot
         self._commit = self._seconds("epoch_commit", "Time to commit an epoch to the replica.")
@@ -166,7 +167,7 @@ class GuestMetrics(Metrics, Generic[Status]):
         state = snapshot.status.state if snapshot else self._states[0]
         since = snapshot.protection_since if snapshot else NEVER
         yield StateSetMetricFamily(
-            "checkpointd_state", "Replication state of the guest.", {name: name == state for name in self._states}
+            "checkpointd_state", "Replication state of the guest.", {str(each): each == state for each in self._states}
         )
         yield _gauge_of(
             "protected_timestamp_seconds",
@@ -242,7 +243,9 @@ PAGE_KINDS = ("data", "zero", "unpopulated", "unchanged")
 class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
     """The metrics of a primary. Thread-safe. No method is called while the guest is suspended."""
 
-    def __init__(self, domain: str, uuid: str, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, domain: str, uuid: str, states: Sequence[RoleState], clock: Callable[[], float] = time.time
+    ) -> None:
         super().__init__(states, clock)
         self.describe_process()
         self._identity = {"role": "primary", "domain": domain, "uuid": uuid}
@@ -446,7 +449,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
 class SecondaryMetrics(Metrics):
     """The metrics of a secondary. domain() creates the metrics of one guest."""
 
-    def __init__(self, states: Sequence[str], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, states: Sequence[RoleState], clock: Callable[[], float] = time.time) -> None:
         super().__init__(clock)
         self.describe_process()
         self._names: dict[str, str] = {}  # of the guests, by UUID
@@ -498,7 +501,7 @@ class SecondaryMetrics(Metrics):
 class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
     """The metrics of a secondary for one guest."""
 
-    def __init__(self, uuid: str, states: Sequence[str], clock: Callable[[], float]) -> None:
+    def __init__(self, uuid: str, states: Sequence[RoleState], clock: Callable[[], float]) -> None:
         super().__init__(states, clock)
         self._uuid = uuid
         self._received = self._counter("received_bytes", "Bytes of epochs received.")

@@ -1,6 +1,10 @@
-"""The states of a guest in each role. They are public: the status, the metrics and the history contain them."""
+"""The states of a guest in each role, and what they mean to an operator.
+
+They are public: the status, the metrics and the history contain them.
+"""
 
 from enum import StrEnum
+from typing import Final, TypeAlias
 
 
 class PrimaryState(StrEnum):
@@ -36,3 +40,52 @@ class SecondaryState(StrEnum):
         "failover-interrupted"  # an earlier process died during or after fencing; there is no replica
     )
     QUARANTINED = "quarantined"  # after an internal error, the guest has no state machine (guest/quarantine.py)
+
+
+RoleState: TypeAlias = PrimaryState | SecondaryState
+
+
+class GuestState(StrEnum):
+    """The state of a guest as a whole, from worst to best."""
+
+    BLOCKED = "blocked"  # the guest should run, and does not serve clients
+    SWITCHING = "switching"  # a failover, a switchover or a boot is in progress
+    UNKNOWN = "unknown"  # no daemon reports on the guest, or one does not respond
+    UNPROTECTED = "unprotected"  # the guest would not survive the loss of its host
+    SYNCING = "syncing"  # the guest runs, and is being copied to its standby
+    PROTECTED = "protected"  # the standby has a current replica, and could take over
+    STOPPED = "stopped"  # the guest was shut down
+
+
+# What the state of one role implies for the guest. GuestStatus.verdict refines it by the role's problem.
+GUEST_STATES: Final[dict[RoleState, GuestState]] = {
+    PrimaryState.CONNECTING: GuestState.UNPROTECTED,
+    PrimaryState.SYNCING: GuestState.SYNCING,
+    PrimaryState.PROTECTED: GuestState.PROTECTED,
+    PrimaryState.DISCONNECTED: GuestState.BLOCKED,
+    PrimaryState.INVALIDATING: GuestState.UNPROTECTED,
+    PrimaryState.UNPROTECTED: GuestState.UNPROTECTED,
+    PrimaryState.HANDED_OVER: GuestState.SWITCHING,
+    PrimaryState.STOPPING: GuestState.UNPROTECTED,
+    PrimaryState.STOPPED: GuestState.UNPROTECTED,
+    SecondaryState.WAITING: GuestState.UNKNOWN,
+    SecondaryState.SYNCING: GuestState.SYNCING,
+    SecondaryState.STANDBY: GuestState.PROTECTED,
+    SecondaryState.PROBING: GuestState.SWITCHING,
+    SecondaryState.ENGINE_LOST: GuestState.BLOCKED,
+    SecondaryState.FENCING: GuestState.SWITCHING,
+    SecondaryState.PEER_LOST: GuestState.SWITCHING,
+    SecondaryState.CLAIMING: GuestState.SWITCHING,
+    SecondaryState.CLAIMED: GuestState.SWITCHING,
+    SecondaryState.PROMOTING: GuestState.SWITCHING,
+    SecondaryState.ACTIVE: GuestState.UNPROTECTED,
+    SecondaryState.ENDED: GuestState.STOPPED,
+    SecondaryState.INVALIDATED: GuestState.UNPROTECTED,
+    SecondaryState.FAILED: GuestState.BLOCKED,
+    SecondaryState.FAILOVER_INTERRUPTED: GuestState.BLOCKED,
+    SecondaryState.QUARANTINED: GuestState.UNKNOWN,
+}
+# The role's part in protecting the guest has ended, or has not started.
+INACTIVE_STATES: Final[frozenset[RoleState]] = frozenset(
+    {PrimaryState.STOPPED, SecondaryState.WAITING, SecondaryState.INVALIDATED, SecondaryState.ENDED}
+)

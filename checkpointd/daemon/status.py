@@ -8,15 +8,32 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
+from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
 from checkpointd.util.problem import Problem
 
-# States in which a guest is protected, and states in which protection has ended or not started. Any other is degraded.
-PROTECTED_STATES: Final = frozenset({"protected", "standby"})
-INACTIVE_STATES: Final = frozenset({"waiting", "invalidated", "ended", "stopped"})
+Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, and why it is in that state
+
+# The problems that determine the guest's state, in any state of the role that reports them.
+_STATE_BY_PROBLEM: Final = {
+    "output-blocked": GuestState.BLOCKED,
+    "sync-interrupted": GuestState.UNKNOWN,
+    "sync-abandoned": GuestState.UNKNOWN,
+    "readiness-check-pending": GuestState.SYNCING,
+    "guest-ended": GuestState.STOPPED,
+}
+# The problems with which a failover does not complete, unless a retry succeeds or an operator acts.
+_FAILOVER_OBSTACLES: Final = frozenset(
+    {"fence-failed", "replica-stale", "replica-suspect", "secondary-vm-lost", "claim-failed", "term-not-stored"}
+)
+
+
+def worst(verdicts: Iterable[Verdict]) -> Verdict:
+    """Return the first verdict with the worst state, and preferably one with a reason."""
+    return min(verdicts, key=lambda verdict: (list(GuestState).index(verdict[0]), verdict[1] is None))
 
 
 @serializable
@@ -27,11 +44,12 @@ class GuestStatus:
     uuid: str  # stable across reboots and failovers
     domain: str | None = None  # the guest's name
     domid: int | None = None  # its domain ID on the primary's host
-    state: str  # the replication state; see `checkpointd runbook STATE`
+    state: RoleState  # the replication state; see `checkpointd runbook STATE`
     since: float  # when the guest entered that state
     reason: Problem | None = None  # why it is in that state
     not_ready: Problem | None = None  # why the guest is unprotected, or could not fail over; null if it is healthy
     peer: str | None = None  # the other host
+    peer_connected: bool = False  # whether its heartbeats arrive
     term: int = 0  # increases with each failover; the higher term owns the guest
     acked_epoch: int | None = None  # the last epoch that the secondary acknowledged
     committed_epoch: int | None = None  # the epoch that the replica contains
@@ -47,6 +65,18 @@ class GuestStatus:
     @property
     def inactive(self) -> bool:
         return self.state in INACTIVE_STATES
+
+    @property
+    def verdict(self) -> Verdict:
+        """The state of the guest, as far as this role can determine it."""
+        state, problem = GUEST_STATES[self.state], self.not_ready or self.reason  # not_ready includes the reason
+        if problem is None:
+            return state, None
+        if state is GuestState.SWITCHING and problem.code in _FAILOVER_OBSTACLES:
+            state = GuestState.BLOCKED
+        elif state is GuestState.PROTECTED and self.not_ready:
+            state = GuestState.UNPROTECTED
+        return _STATE_BY_PROBLEM.get(problem.code, state), problem
 
 
 @serializable
@@ -73,6 +103,10 @@ class PrimaryDiskStatus:
     sent_bytes: int = 0  # disk data sent since the primary started
     scrub: ScrubStatus | None = None  # null until scrubbing starts
 
+    @property
+    def percent_in_sync(self) -> int:
+        return 100 * (self.bytes - self.out_of_sync_bytes) // self.bytes if self.bytes else 100
+
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,6 +131,7 @@ class ColoStatus:
 class PrimaryStatus(GuestStatus):
     """A guest on its primary."""
 
+    state: PrimaryState  # one of the primary's states
     role: Literal["primary"] = "primary"  # `primary`
     hypervisor: str = ""  # `xen` or `embedded`
     unsafe: tuple[Problem, ...] = ()  # as in the daemon's object
@@ -120,6 +155,7 @@ class PrimaryStatus(GuestStatus):
     sent_bytes: int = 0  # epoch data sent
     staged_bytes: int = 0  # the same before compression
     peer_lost: bool = False  # in a cluster: the standby has timed out, or does not accept a session
+    standby_ready: bool = False  # whether the secondary's last heartbeat has confirmed that it could fail over
     on_peer_loss: str = ""  # `--on-peer-loss`
     secondary: str = ""  # `--secondary`
     secondary_volumes: Mapping[str, int] = field(default_factory=dict)  # size of each volume open on the secondary
@@ -176,6 +212,7 @@ class SecondaryVmStatus:
 class ReplicaStatus(GuestStatus):
     """A guest on its secondary."""
 
+    state: SecondaryState  # one of the secondary's states
     session: str | None = None  # identifies the primary's session
     handover: bool = False  # whether the primary has handed the guest over at the replica's epoch
     uncommitted: int = 0  # acknowledged epochs that are not in the replica yet

@@ -9,12 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final, Generic, Protocol, Self, TypeVar
 
-from checkpointd.daemon.status import INACTIVE_STATES, PROTECTED_STATES, GuestStatus
+from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState
+from checkpointd.daemon.status import GuestStatus
 from checkpointd.util.problem import Problem
 
 Status = TypeVar("Status", bound=GuestStatus)
 
-NOT_EXPECTED: Final = INACTIVE_STATES | {"stopping"}  # states in which a guest is not expected to be protected
+NOT_EXPECTED: Final = INACTIVE_STATES | {PrimaryState.STOPPING}  # the guest is not expected to be protected
 OVERDUE_NS: Final = 1_000_000_000  # the driver of an older snapshot hangs; it publishes at least four times a second
 
 
@@ -45,16 +46,16 @@ class StatusSnapshot(Generic[Status]):
         A driver that hangs must not hide a problem, so an overdue snapshot gets the unpublished problem and alarms.
         """
         age_ns = now_ns - self.published_ns
-        status = self.source.add_measurements(self.status, age_ns)
+        status = replace(self.source.add_measurements(self.status, age_ns), peer_connected=self.peer_connected)
         if age_ns < OVERDUE_NS:
             return replace(self, status=status)
         not_ready = self.source.unpublished_problem() or status.not_ready
         return replace(self, status=replace(status, not_ready=not_ready), alarms=alarms)
 
 
-def is_protected(state: str) -> bool | None:
+def is_protected(state: RoleState) -> bool | None:
     """Return whether a guest in this state is protected; None: it is not expected to be."""
-    return None if state in NOT_EXPECTED else state in PROTECTED_STATES
+    return None if state in NOT_EXPECTED else GUEST_STATES[state] is GuestState.PROTECTED
 
 
 def protection_since(previous: StatusSnapshot[Status] | None, status: Status) -> float:

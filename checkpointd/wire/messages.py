@@ -364,6 +364,7 @@ class HeartbeatAck:
     synced_epoch: int = 0  # the last epoch of this session that has changed a disk and is on stable storage; 0: none
     stalled: bool = False  # I/O to the secondary's volumes or journal hangs
     capacities: tuple[int, ...] = ()  # bytes of each volume, in the order of DomainInfo.disks; empty: they are closed
+    ready: bool = False  # the secondary could fail over now; only for the primary's status
 
 
 @dataclass(frozen=True, slots=True)
@@ -623,7 +624,7 @@ _HEADER_FIELDS: Final = {
 _FLAG_FIELDS: Final = {Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
 
 _HEARTBEAT: Final = struct.Struct("<QQQII")
-_HEARTBEAT_ACK: Final = struct.Struct("<QQQQ")
+_HEARTBEAT_ACK: Final = struct.Struct("<QQQII")
 _COMMITTED: Final = struct.Struct("<QII")
 _REGIONS_REQUEST: Final = struct.Struct("<QIIQ")
 _NUMBER: Final = struct.Struct("<Q")
@@ -655,8 +656,8 @@ def _encode_payload(kind: Kind, message: Message, version: int) -> bytes:
     match message:
         case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us):
             return _HEARTBEAT.pack(count, sent_ns, progress, phase, round_trip_us)
-        case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities):
-            fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled)
+        case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities, ready):
+            fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled, ready)
             return fixed + b"".join(map(_NUMBER.pack, capacities))
         case Committed(_, commit_ns, audited):
             return _COMMITTED.pack(commit_ns, audited, 0)
@@ -684,14 +685,14 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
             count, sent_ns, progress, phase, round_trip_us = _HEARTBEAT.unpack(payload)
             return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us)
         case Kind.HEARTBEAT_ACK:
-            count, sent_ns, synced_epoch, stalled = _HEARTBEAT_ACK.unpack_from(payload)
-            if len(payload) % _NUMBER.size or stalled > 1:
-                raise FrameError("payload", "has a partial capacity, or an unknown storage state")
+            count, sent_ns, synced_epoch, stalled, ready = _HEARTBEAT_ACK.unpack_from(payload)
+            if len(payload) % _NUMBER.size or stalled > 1 or ready > 1:
+                raise FrameError("payload", "has a partial capacity, or an unknown storage state or readiness")
             if header.epoch and not header.flags:
                 raise FrameError("epoch", "is not 0, but the flag is clear")
             sizes = tuple(size for (size,) in _NUMBER.iter_unpack(payload[_HEARTBEAT_ACK.size :]))
             committed = header.epoch if header.flags else None
-            return HeartbeatAck(count, sent_ns, committed, synced_epoch, bool(stalled), sizes)
+            return HeartbeatAck(count, sent_ns, committed, synced_epoch, bool(stalled), sizes, bool(ready))
         case Kind.COMMITTED:
             commit_ns, audited, reserved = _COMMITTED.unpack(payload)
             if reserved:

@@ -80,9 +80,9 @@ class ClusterHost(Closing):
         return result.stdout
 
     def status(self) -> dict[str, Any]:
-        """Return the cluster's part of `checkpointd status --json`."""
-        cluster: dict[str, Any] = json.loads(self.call("status", "--json").stdout)["cluster"]
-        return cluster
+        """Return the output of `checkpointd status --json`."""
+        status: dict[str, Any] = json.loads(self.call("status", "--json").stdout)
+        return status
 
     def wait_for(self, condition: Callable[[dict[str, Any]], bool], what: str) -> dict[str, Any]:
         """Return the first status() that meets the condition. `what` describes it in an error."""

@@ -327,7 +327,7 @@ groups:
       - alert: CheckpointdGuestUnprotected
         # The minute allows for a full sync.
         expr: >-
-          max by (domain, uuid) (checkpointd_cluster_guest_state{state=~"unprotected|syncing|switching"}) == 1
+          max by (domain, uuid) (checkpointd_cluster_guest_state{state=~"unprotected|syncing|switching|unknown"}) == 1
           unless on (uuid) checkpointd_cluster_guest_state{state="protected"} == 1
         for: 1m
         labels: {severity: critical}

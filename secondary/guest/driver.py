@@ -201,6 +201,7 @@ class GuestDriver:
         self._failover_cause = "peer-timeout"  # for the metrics
         self._defect_since_ns = 0  # an operator's earlier override does not cover the replica's latest defect
         self.peer_connected = False  # at the last punctual tick
+        self._ready = False  # to fail over, according to the last status
         self._in_event = False  # see _publishing()
         self._status_changed = False  # possibly, since the last publication; most frames and job results leave it
         self._changes: list[StateChange] = []  # since the last publication
@@ -310,7 +311,8 @@ class GuestDriver:
 
     def build_status(self) -> ReplicaStatus:
         """Return the status to publish."""
-        return self._reporter.status(
+        self._ready = False  # if the status cannot be built
+        status = self._reporter.status(
             self._connections.hello,
             self._liveness.detector,
             self._clock(),
@@ -318,6 +320,8 @@ class GuestDriver:
             fence_problem=self._monitor.fence_problem,
             secondary_vm=self._colo.status(),
         )
+        self._ready = status.state is SecondaryState.STANDBY and not status.not_ready
+        return status
 
     def reduced_status(self, error: Problem) -> ReplicaStatus:
         """Return the status to publish after an internal `error` in build_status()."""
@@ -442,8 +446,8 @@ class GuestDriver:
         self._liveness.on_heartbeat(heartbeat, f"{self.label} at {self._reporter.address}")
         if self.state not in (SecondaryState.PROMOTING, *PROMOTED):
             disks = self._worker.disks
-            storage = (disks.synced_epoch, disks.stall is not None, disks.capacities)
-            self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *storage))
+            facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready)
+            self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *facts))
 
     def _send_digests(self, peer: Peer) -> None:
         if self._digests:

@@ -86,7 +86,7 @@ class Quarantine:
         return ReplicaStatus(
             uuid=self.uuid,
             domain=self.name or None,
-            state=str(SecondaryState.QUARANTINED),
+            state=SecondaryState.QUARANTINED,
             since=self.since,
             reason=reason,
             not_ready=reason,

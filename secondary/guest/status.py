@@ -100,7 +100,7 @@ class GuestReporter:
             uuid=self.uuid,
             domain=self.name or None,
             domid=info.domid if info else None,
-            state=str(state),
+            state=state,
             since=self.since,
             reason=reason,
             not_ready=not_ready,
@@ -131,7 +131,7 @@ class GuestReporter:
         return ReplicaStatus(
             uuid=self.uuid,
             domain=self.name or None,
-            state=str(machine.state),
+            state=machine.state,
             since=self.since,
             not_ready=error,
             term=machine.term,

@@ -50,6 +50,8 @@ def protection_stopped(why: str) -> Problem:
 
 
 def guest_ended(how: str) -> Problem:
+    if how == "reboot":  # the guest continues, so `status` must not show it as stopped
+        return Problem("guest-restarted", f"The guest has ended: {how}.")
     return Problem("guest-ended", f"The guest has ended: {how}.")
 
 

@@ -30,7 +30,7 @@ def protect_in_pair(alpha: ClusterHost, beta: ClusterHost) -> None:
     beta.run("keys", "trust", "alpha", hosts["alpha"].key)
     secondary = f"127.0.0.1:{hosts['beta'].control_port}:{hosts['beta'].bulk_port}"
     primary = alpha.rig.start("pair", "primary", "web", "--namespace=alpha", "--no-metrics", "--secondary", secondary)
-    until(lambda: "web    primary  protected" in alpha.call("status").stdout, "protection in a pair")
+    until(lambda: "Primary:        protected" in alpha.call("status", "web").stdout, "protection in a pair")
     assert alpha.call("protect", "web").returncode == 5
     primary.process.terminate()
     assert primary.process.wait() == 0

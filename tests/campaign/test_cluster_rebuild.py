@@ -53,7 +53,7 @@ def test_recover_after_restore_keeps_guest_frozen_until_its_standby_replies(site
     assert "switchover web" in beta.call("failover", "web", "--force").stdout
     assert "needs no override" in alpha.call("standalone", "web", "--force").stdout
     site.rig.etcd.rebuild(site.backup)
-    alpha.wait_for(lambda status: status["frozen"], "the frozen cluster")
+    alpha.wait_for(lambda status: "is frozen" in str(status["problems"]), "the frozen cluster")
     assert site.client.get("k").value == "kept"
 
     beta.power_off()
@@ -72,7 +72,7 @@ def test_recover_after_rebuild_keeps_latest_owner(site: Site, etcd: str) -> None
     site.alpha.run("switchover", "web")
     site.wait_protected_on(site.beta)
     site.rig.etcd.rebuild(None if etcd == "empty" else site.backup, same_id=etcd == "same ID")
-    site.alpha.wait_for(lambda status: status["frozen"], "the frozen cluster")
+    site.alpha.wait_for(lambda status: "is frozen" in str(status["problems"]), "the frozen cluster")
     assert "web: owner beta, standby alpha" in site.alpha.run("cluster", "rebuild")
     site.wait_protected_on(site.beta)
     site.beta.power_off()

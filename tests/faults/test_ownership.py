@@ -127,7 +127,7 @@ def test_volume_replaced_under_running_guest_is_reported_and_not_booted(hosts: H
     primary.process.wait()
     primary = alpha.try_protect(beta)
     alpha.write("after-the-copy")
-    status = alpha.run("status", "--exit-code")
+    status = alpha.run("status")
     assert status.returncode != 0
     assert "volume-path-changed" in status.stdout
     alpha.shut_down(guest, primary)
@@ -144,7 +144,7 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
     assert checked.returncode == SplitBrainError.exit_code, checked.stdout
     assert_split_brain(alpha, beta, NEWER)
     for host in hosts:
-        status = host.run("status", "--exit-code")
+        status = host.run("status")
         assert status.returncode != 0
         assert "Split brain" in status.stdout
     assert any(
@@ -156,7 +156,7 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
     assert beta.has(NEWER), "discard itself writes nothing"
     primary = alpha.protect(beta)
     for host in hosts:
-        until(lambda: host.run("status", "--exit-code").returncode == 0, "a healthy status")  # noqa: B023 - called at once
+        until(lambda: host.run("status").returncode == 0, "a healthy status")  # noqa: B023 - called at once
     alpha.shut_down(primary)
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 

@@ -48,7 +48,10 @@ def restored(short_tmp_path: Path) -> Iterator[Hosts]:
 def test_restored_volume_replaces_the_replica_only_after_discard(restored: Hosts) -> None:
     alpha, beta = restored
     assert alpha.read() == VALUE, "the guest runs, and its output is not blocked"
-    until(lambda: all("differ in MiB" in host.run("status").stdout for host in restored), "the report on both hosts")
+    until(
+        lambda: all("differ in MiB" in " ".join(host.run("status").stdout.split()) for host in restored),
+        "the report on both hosts",
+    )
     assert alpha.try_protect(beta).process.poll() == SplitBrainError.exit_code
     assert beta.has(VALUE)
     beta.do("discard", NAME)
@@ -88,7 +91,7 @@ def test_corrupt_volume_in_a_cluster_replaces_the_replica_only_after_discard(
         overwrite(source, 1_500_000, b"corrupt")
         until(lambda: third.exists() and b"corrupt" in third.read_bytes(), "the next standby", COMMAND_LIMIT)
         assert b"corrupt" not in replica.read_bytes()
-        status = beta.call("status", "--exit-code")
+        status = beta.call("status")
         assert status.returncode
         assert "Split brain" in status.stdout
         beta.run("discard", NAME, "--yes")

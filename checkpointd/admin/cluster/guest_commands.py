@@ -20,7 +20,7 @@ from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.reports import DomainState
 from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
-from checkpointd.cluster.summary import GuestState
+from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND, format_duration
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import selector
@@ -345,7 +345,8 @@ class Operations:
         checkpoint causes that for a moment.
         """
         guest = survey.guest(uuid)
-        is_late = guest.standby is not None and guest.state in (GuestState.SYNCING, GuestState.UNPROTECTED)
+        settled = (GuestState.PROTECTED, GuestState.SWITCHING, GuestState.STOPPED)
+        is_late = guest.standby is not None and guest.state not in settled
         return is_late and not guest.can_move and not self._has_lasted("late checkpoint", True)
 
     def drain(self, name: str) -> None:

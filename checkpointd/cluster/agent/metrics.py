@@ -16,10 +16,11 @@ from typing import Any, Final, Literal
 from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
-from checkpointd.cluster.summary import ClusterSummary, GuestState
+from checkpointd.cluster.summary import ClusterSummary
 from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import Metrics
+from checkpointd.daemon.states import GuestState
 from checkpointd.ha.term import Cause
 from checkpointd.util.errors import CheckpointdError
 
@@ -103,7 +104,7 @@ class AgentMetrics(Metrics):
             "cluster_host_up",
             "1 if the host's agent replies to this one.",
             ["host"],
-            (([host.name], host.up) for host in hosts),
+            (([host.name], bool(host.up)) for host in hosts),
         )
         yield _gauges(
             "cluster_host_drained",

@@ -35,6 +35,7 @@ from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
+from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import permits, start_gate
 from checkpointd.ha.ownership import TRACKED, Copy, PeerAddress
@@ -75,14 +76,14 @@ CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirem
 MEMORY_STEP: Final = 64 << 20  # bytes; see HostReport.free_memory
 
 _REPLICA_STATES: Final = {
-    "syncing": ReplicaState.SYNCING,
-    "standby": ReplicaState.STANDBY,
-    "engine-lost": ReplicaState.STANDBY,
-    "peer-lost": ReplicaState.PEER_LOST,
-    "claiming": ReplicaState.CLAIMING,
-    "claimed": ReplicaState.CLAIMED,
-    "promoting": ReplicaState.PROMOTING,
-    "failed": ReplicaState.FAILED,
+    SecondaryState.SYNCING: ReplicaState.SYNCING,
+    SecondaryState.STANDBY: ReplicaState.STANDBY,
+    SecondaryState.ENGINE_LOST: ReplicaState.STANDBY,
+    SecondaryState.PEER_LOST: ReplicaState.PEER_LOST,
+    SecondaryState.CLAIMING: ReplicaState.CLAIMING,
+    SecondaryState.CLAIMED: ReplicaState.CLAIMED,
+    SecondaryState.PROMOTING: ReplicaState.PROMOTING,
+    SecondaryState.FAILED: ReplicaState.FAILED,
 }
 _NO_DOMAIN: Final = LocalGuest()
 _UNKNOWN: Final = LocalGuest(DomainState.UNKNOWN)
@@ -101,12 +102,12 @@ class _Daemons:
     def engine(self, uuid: str) -> EngineReport | None:
         if (status := self.primaries.get(uuid)) is None:
             return EngineReport(state=EngineState.UNRESPONSIVE) if uuid in self.primaries else None
-        if status.state == "handed-over":
+        if status.state is PrimaryState.HANDED_OVER:
             state = EngineState.HANDED_OVER
         elif status.peer_lost:
             state = EngineState.PEER_LOST
         else:
-            state = EngineState.PROTECTED if status.state == "protected" else EngineState.SYNCING
+            state = EngineState.PROTECTED if status.state is PrimaryState.PROTECTED else EngineState.SYNCING
         return EngineReport(state=state, term=status.term)
 
     def replica(self, uuid: str) -> ReplicaReport | None:

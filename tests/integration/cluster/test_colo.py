@@ -13,9 +13,9 @@ import pytest
 
 from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon import history
 from checkpointd.daemon.paths import RUN_VARIABLE
+from checkpointd.daemon.states import GuestState
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.proc import with_environment
 from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig

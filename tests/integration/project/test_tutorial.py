@@ -23,7 +23,7 @@ fcntl.ioctl(socket.socket(), 0x8914, struct.pack("16sh22x", b"lo", 1))'
 reach() {{ until $1 2>/dev/null | grep -q "$2"; do sleep 0.1; done; }}
 """
 RUNS = 'reach "checkpointd guest list" "running, not protected"'
-PROTECTED = 'reach "checkpointd status" "primary  *protected"'  # the table row, not "Not protected" in a note
+PROTECTED = 'reach "checkpointd status" "^Guests: 1 protected$"'
 
 
 def blocks() -> list[list[str]]:
@@ -44,7 +44,7 @@ def test_tutorial_with_two_failovers_prints_documented_output(tmp_path: Path) ->
         pytest.skip("this user cannot create namespaces")
     (guest, secondary, primary), first, then, (again,), final_commands = blocks()
     commands = first + then
-    script = [PRELUDE, terminal(guest), terminal(secondary), RUNS, 'reach "checkpointd status" "secondary"']
+    script = [PRELUDE, terminal(guest), terminal(secondary), RUNS, 'reach "checkpointd status" "secondary is running"']
     script += [terminal(primary), PROTECTED]
     for lines in (commands, final_commands):
         for line in lines:

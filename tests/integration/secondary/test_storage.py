@@ -203,9 +203,10 @@ def test_storage_hangs_is_reported_and_delays_the_fence(
     lab: SecondaryLab, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = protect(lab)
+    await_echo(engine, lambda echo: echo.ready)
     with hanging(monkeypatch, volume):
         commit(engine, 3, written(0, 0, Y, 3))
-        await_echo(engine, lambda echo: echo.stalled)
+        await_echo(engine, lambda echo: echo.stalled and not echo.ready)
         until(lambda: "has hung" in problem_text(lab.secondary.domain()["alarm"]), "the alarm")
         assert f"I/O to {volume} has hung" in problem_text(lab.secondary.domain()["not_ready"])
         commit(engine, 4, written(0, 512, Y, 4))

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from prometheus_client import Metric
 
 from checkpointd.admin import daemons
+from checkpointd.admin.status import SCHEMA, Status
 from checkpointd.cli import history as history_command
 from checkpointd.cli.main import exit_codes
 from checkpointd.cluster import summary
@@ -63,7 +64,7 @@ tables list any further labels. Every daemon also exports the standard `process_
 """
 
 STATUS = f"""\
-`checkpointd status --json` prints one object, currently with schema {daemons.SCHEMA}. The schema increases when a
+`checkpointd status --json` prints one object, currently with schema {SCHEMA}. The schema increases when a
 field is removed or changes its meaning; new fields can be added at any time. Durations are in
 nanoseconds and end in `_ns`. Points in time are Unix times in seconds. A field is null if its value
 is unknown or does not apply.
@@ -71,18 +72,16 @@ is unknown or does not apply.
 Every reason, error and alarm is a *problem* object. Scripts should test its `code`, because the
 texts may change.
 
-On a member of a cluster, the top-level object also has the field `cluster`. Its other fields
-describe only the local host.
+The format is the same for a pair and a cluster. Most scripts need only `protected` and `guests`.
 """
 
 STATUS_TABLES: dict[str, tuple[type, ...]] = {
-    "Top-level object": (daemons.HostOverview,),
+    "Top-level object": (Status,),
     "Problem": (Problem,),
-    "`cluster`": (summary.ClusterSummary,),
-    "`cluster.etcd`": (summary.EtcdSummary,),
-    "Entry of `cluster.hosts`": (summary.HostSummary,),
-    "Entry of `cluster.guests`": (summary.GuestSummary,),
-    "Daemon": (registry.DaemonEntry, daemons.DaemonStatus),
+    "`etcd`": (summary.EtcdSummary,),
+    "Entry of `hosts`": (summary.HostSummary,),
+    "Entry of `guests`": (summary.GuestSummary,),
+    "Entry of `daemons`": (registry.DaemonEntry, daemons.DaemonStatus),
     "Guest, in both roles": (status.GuestStatus,),
     "Guest on its primary": (status.PrimaryStatus,),
     "`colo` on the primary": (status.ColoStatus,),
@@ -91,7 +90,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Guest on its secondary": (status.ReplicaStatus,),
     "`disks` on the secondary": (status.ReplicaDiskStatus,),
     "`warm`": (status.WarmDomainStatus,),
-    "Entry of `blocked_guests` or `locked_guests`": (daemons.UnservedGuest,),
+    "`secondary_vm`": (status.SecondaryVmStatus,),
 }
 
 

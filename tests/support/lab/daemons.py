@@ -101,8 +101,8 @@ def _trust(host: Machine, peer: Machine) -> None:
 
 
 def status(machine: Machine) -> dict[str, Any]:
-    """Return the output of `checkpointd status --json` on that machine."""
-    document: dict[str, Any] = json.loads(machine.ssh("checkpointd status --json").out)
+    """Return the output of `checkpointd status --json` on that machine, whether or not its guests are protected."""
+    document: dict[str, Any] = json.loads(machine.ssh("checkpointd status --json || test $? = 1").out)
     return document
 
 

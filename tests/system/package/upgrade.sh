@@ -33,7 +33,7 @@ checkpointd status --wait protected --timeout 1m
 ask "me 1 set answer 42"
 
 dpkg --install /root/later.deb
-checkpointd status
+checkpointd status --wait protected --timeout 1m
 kill -KILL "$primary" "$guest"
 ask "me 2 get answer"
-checkpointd status
+checkpointd status || test $? = 1 # the guest is unprotected now

@@ -182,7 +182,7 @@ def test_power_failure_of_both_hosts_needs_an_override_to_boot(rig: Rig) -> None
     standalone, failover = (f"checkpointd {command} {STORED.name} --force" for command in ("standalone", "failover"))
     check_start_refused(rig, rig.a, standalone)
     check_start_refused(rig, rig.b, failover)
-    assert failover in " ".join(rig.b.ssh("checkpointd status").out.split())
+    assert failover in " ".join(rig.b.ssh("checkpointd status", check=False).out.split())
 
     report = rig.a.ssh(standalone).out
     assert "NOT verified: whether the secondary has failed over" in report, report

@@ -6,9 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.admin.daemons import DaemonStatus, HostOverview
-from checkpointd.cli import colo_status, history, status
+from checkpointd.admin.daemons import DaemonStatus
+from checkpointd.admin.status import LocalFacts, status_of
+from checkpointd.cli import history, status_page
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import ColoStatus, GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryVmStatus
 from checkpointd.primary.colo import problems
 from checkpointd.primary.colo.history import events
@@ -26,39 +28,45 @@ ACTIVE = ColoStatus(
 DIVERGES = problems.too_many_checkpoints(110 * MS, 100 * MS, diverged=True)
 FALLEN_BACK = replace(ACTIVE, mode="remus", reason=DIVERGES, retry_in_ns=8_400 * MS, fallbacks=1)
 STARTING = ColoStatus(reason=problems.CREATING)
-PRIMARY = PrimaryStatus(uuid="1", domain="web", state="protected", since=0, colo=ACTIVE)
+PRIMARY = PrimaryStatus(uuid="1", domain="web", state=PrimaryState.PROTECTED, since=0, colo=ACTIVE)
 VM = SecondaryVmStatus(state="comparing", base=41, rollback_ns=11 * MS)
 REPLICA = ReplicaStatus(
-    uuid="1", domain="web", state="standby", since=0, copy_to_promote="secondary-vm", secondary_vm=VM
+    uuid="1", domain="web", state=SecondaryState.STANDBY, since=0, copy_to_promote="secondary-vm", secondary_vm=VM
 )
 
 
-def host_of(*guests: GuestStatus) -> HostOverview:
-    roles = ("primary" if isinstance(guest, PrimaryStatus) else "secondary" for guest in guests)
-    pairs = zip(roles, guests, strict=True)
-    return HostOverview(daemons=tuple(DaemonStatus(role, "1", 1, 1, 4, None, "", domains=(g,)) for role, g in pairs))
+def page_of(*guests: GuestStatus, detailed: bool = True) -> list[str]:
+    roles = {PrimaryStatus: "primary", ReplicaStatus: "secondary"}
+    daemons = [DaemonStatus(roles[type(guest)], "1", 1, 1, 4, None, "", domains=(guest,)) for guest in guests]
+    return status_page.page(status_of(LocalFacts("alpha", 1, daemons), None), 1, detailed=detailed)
 
 
 def text_of(*guests: GuestStatus) -> str:
-    return " ".join(" ".join(status.page(host_of(*guests), 1)).split())
+    return " ".join(" ".join(page_of(*guests)).split())
 
 
-def test_page_in_colo_mode_has_a_table_per_role_and_the_causes() -> None:
-    tables = [
-        "",
-        "GUEST  MODE  COMPARED  CHECKPOINTS  ROLLBACK  DIVERGENCES  FALLBACKS",
-        "web    colo  99.8%     4.2s         12ms      15           0",
-        "",
-        "REPLICA  VM         BASE  ROLLBACK  PROMOTES",
-        "web      comparing  41    11ms      secondary-vm",
+def test_details_in_colo_mode_have_the_counters_of_both_roles() -> None:
+    assert page_of(PRIMARY, REPLICA)[-9:] == [
+        "  Mode:         colo",
+        "  Compared:     99.8%",
+        "  Checkpoints:  every 4.2s",
+        "  Rollback:     12ms",
+        "  Divergences:  12 new-connection, 3 payload",
+        "  Fallbacks:    0",
+        "Secondary:      standby for 1s",
+        "  VM:           comparing, rolled back to epoch 41 in 11ms",
+        "  Promotes:     secondary-vm",
     ]
-    host = host_of(PRIMARY, REPLICA)
-    assert status.page(host, 1)[3:] == [*tables, "web, primary: Divergences: 12 new-connection, 3 payload."]
-    assert status.screen(host, "alpha", 1, 24)[-len(tables) :] == tables
 
 
-def test_page_in_remus_mode_has_one_table() -> None:
-    assert len(status.page(host_of(replace(PRIMARY, colo=None), replace(REPLICA, secondary_vm=None)), 1)) == 3
+def test_details_in_remus_mode_have_no_colo_fields() -> None:
+    text = text_of(replace(PRIMARY, colo=None), replace(REPLICA, secondary_vm=None))
+    assert text.endswith("Output: waiting for 0s Secondary: standby for 1s")
+
+
+@pytest.mark.parametrize("role", [replace(PRIMARY, standby_ready=True), REPLICA])
+def test_table_in_colo_mode_has_the_mode_and_no_lag_on_either_host(role: GuestStatus) -> None:
+    assert page_of(replace(role, epoch_age_ns=9_000 * MS), detailed=False)[-1].split()[-3:] == ["colo", "-", "-"]
 
 
 def test_page_after_fallback_has_the_reason_and_the_retry() -> None:
@@ -69,7 +77,7 @@ def test_page_after_lost_vm_has_the_window_and_no_copy_to_promote() -> None:
     lost = secondary_vm_lost(41, "it has crashed")
     vm = replace(VM, state="failed", lost=lost, lost_ns=2_000 * MS)
     text = text_of(replace(REPLICA, copy_to_promote="checkpoint", secondary_vm=vm, not_ready=lost))
-    assert f"web failed 41 11ms none web, secondary: {lost}" in text
+    assert f"VM: failed, rolled back to epoch 41 in 11ms Promotes: nothing without --force web: {lost}" in text
     assert text.endswith("The guest's memory has been unprotected for 2s.")
     assert text_of(replace(PRIMARY, colo=replace(ACTIVE, vm_lost_ns=30 * MS))).endswith("been unprotected for 30ms.")
     assert text_of(replace(PRIMARY, colo=replace(ACTIVE, last_vm_lost_ns=7 * MS))).endswith("was unprotected for 7ms.")
@@ -79,7 +87,7 @@ def test_page_after_lost_vm_has_the_window_and_no_copy_to_promote() -> None:
     ("compared", "waited", "shown"), [(0, 0, "-"), (0, 5, "0%"), (99_999, 1, "99.9%"), (7, 0, "100%")]
 )
 def test_compared_share_is_rounded_down(compared: int, waited: int, shown: str) -> None:
-    assert colo_status.compared(ColoStatus(released_by_comparison=compared, released_by_checkpoint=waited)) == shown
+    assert status_page.compared(ColoStatus(released_by_comparison=compared, released_by_checkpoint=waited)) == shown
 
 
 @pytest.mark.parametrize(

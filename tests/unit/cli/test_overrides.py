@@ -55,7 +55,7 @@ class Shell(OwnedHost):
         listed = [domain | {"host_dir": str(self.state_dir)} for domain in domains]
         handlers: requests.Handlers = {
             requests.Status: lambda: (
-                {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"unsafe": []}
+                {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"state": "disconnected"}
             ),
             requests.Failover: partial(handle, "failover"),
             requests.Evict: partial(handle, "evict"),

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
+import socket
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -14,13 +19,13 @@ from typing import Any
 import pytest
 
 from checkpointd.admin import daemons
-from checkpointd.admin.daemons import DaemonStatus, HostOverview
-from checkpointd.cli import main, status, tables
+from checkpointd.admin.status import ENDED_LISTED_FOR, SCHEMA
+from checkpointd.cli import main, tables
 from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
+from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
-    GuestStatus,
     PrimaryDiskStatus,
     PrimaryStatus,
     ReplicaDiskStatus,
@@ -30,7 +35,9 @@ from checkpointd.daemon.status import (
 )
 from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
+from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError
 from checkpointd.util.problem import Problem
 
@@ -43,16 +50,22 @@ PROTECTED = PrimaryStatus(
     uuid=UUID,
     domain="kv",
     domid=4,
-    state="protected",
+    state=PrimaryState.PROTECTED,
     since=0,
     peer="192.0.2.2",
+    peer_connected=True,
+    standby_ready=True,
+    acked_epoch=7,
     epoch_age_ns=120 * MS,
     interval_ns=100 * MS,
     pause_p50_ns=1_234_567,
     pause_p99_ns=22_000,
     output_waiting_ns=90 * MS,
 )
-STANDBY = ReplicaStatus(uuid=UUID, domain="kv", state="standby", since=0, peer="192.0.2.1")
+STANDBY = ReplicaStatus(
+    uuid=UUID, domain="kv", state=SecondaryState.STANDBY, since=0, peer="192.0.2.1", peer_connected=True
+)
+STOPPED = Problem("protection-stopped", "The primary was stopped.")
 NO_FENCE = Problem("no-fence", "No fence is configured.", "Set --fence-command.")
 
 
@@ -66,8 +79,15 @@ class FakeDaemons:
     def reply(self, role: str, reply: object) -> None:
         if role not in self._replies:
             handlers: requests.Handlers = {requests.Status: lambda: self._replies[role]}
-            socket = self._stack.enter_context(ControlServer(self._directory, f"{role}-4", handlers)).path
-            entry = Registration(self._directory, role, "4", domid=None, http=None, control_socket=str(socket))
+            path = self._stack.enter_context(ControlServer(self._directory, f"{role}-4", handlers)).path
+            entry = Registration(
+                self._directory,
+                role,
+                UUID if role == "primary" else "4",
+                domid=None,
+                http=None,
+                control_socket=str(path),
+            )
             self._stack.enter_context(entry)
         self._replies[role] = reply
 
@@ -82,6 +102,7 @@ class FakeDaemons:
 @pytest.fixture(autouse=True)
 def _hide_real_daemons(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "elsewhere", list)
+    monkeypatch.setattr(socket, "gethostname", lambda: "here")
 
 
 @pytest.fixture
@@ -95,6 +116,7 @@ def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
     def run(*argv: str) -> tuple[int, str]:
         code = main.main(["status", "--run-dir", str(tmp_path), "--state-dir", str(tmp_path), *argv])
         out, err = capsys.readouterr()
+        assert "--json" in argv or "\x1b[H" in out or all(len(line) <= 80 for line in out.splitlines()), out
         return code, out or err
 
     return run
@@ -104,54 +126,125 @@ def unwrapped(text: str) -> str:
     return " ".join(text.split())
 
 
-def test_status_without_daemons_succeeds_unless_exit_code_is_given(run: Run) -> None:
-    assert run()[0] == 0
-    assert "No daemon is running" in run()[1]
-    assert run("--exit-code")[0] == 1
-    empty = {"schema": daemons.SCHEMA, "daemons": [], "blocked_guests": [], "locked_guests": []}
-    assert json.loads(run("--json")[1]) == empty
+def test_status_without_daemons_is_critical(run: Run) -> None:
+    code, text = run()
+    assert (code, "No daemon is running" in text) == (1, True)
+    document = json.loads(run("--json")[1])
+    assert (document["health"], [each["code"] for each in document["problems"]]) == ("critical", ["no-daemon"])
 
 
-def test_table_has_one_line_per_guest(fake: FakeDaemons, run: Run) -> None:
+def test_page_on_the_owner_has_both_hosts(fake: FakeDaemons, run: Run) -> None:
     fake.primary()
-    fake.secondary(replace(STANDBY, since=time.time() - 7200), unsafe=("--unsafe-no-fencing",))
-    code, text = run("--exit-code")
+    code, text = run()
     assert code == 0
-    head, first, second, *note = text.splitlines()
-    assert head.split() == list(status.HEADS)
-    assert first.split() == ["kv", "primary", "protected", "3m", "192.0.2.2", "120ms", "100ms", "1.2ms", "22us", "-"]
-    assert second.split() == ["kv", "secondary", "standby", "2h", "192.0.2.1", "-", "-", "-", "-", "-"]
-    assert " ".join(map(str.strip, note)) == (
-        "secondary 4: UNSAFE: --unsafe-no-fencing is enabled. This disables a safety guarantee. Remove the option "
-        "unless you accept that risk."
+    assert text.splitlines() == [
+        "Health: HEALTHY",
+        "Guests: 1 protected",
+        "Hosts:  here up, 192.0.2.2 up",
+        "",
+        "GUEST  STATE      HOST  STANDBY    MODE   LAG    PAUSE",
+        "kv     protected  here  192.0.2.2  remus  120ms  22us",
+    ]
+
+
+def test_page_on_the_standby_and_on_loopback_has_one_line_per_guest(fake: FakeDaemons, run: Run) -> None:
+    fake.secondary(replace(STANDBY, epoch_age_ns=30 * MS))
+    assert unwrapped(run()[1]).endswith("PAUSE kv protected 192.0.2.1 here remus 30ms -")
+    fake.primary()
+    assert unwrapped(run()[1]).endswith("PAUSE kv protected here here remus 120ms 22us")
+    assert "Hosts:  here up\n" in run()[1]
+
+
+def test_unsafe_options_of_both_roles_are_noted_without_failing(fake: FakeDaemons, run: Run) -> None:
+    fake.primary(unsafe=unsafe_settings(["--unsafe-output"]))
+    fake.secondary(STANDBY, unsafe=("--unsafe-no-fencing",))
+    code, text = run()
+    assert code == 0
+    assert "kv: UNSAFE: --unsafe-output is enabled." in text
+    assert unwrapped(text).endswith(
+        "UNSAFE secondary on port 4: --unsafe-no-fencing is enabled. This disables a safety guarantee. Remove the "
+        "option unless you accept that risk."
     )
 
 
+def test_owner_without_confirmation_from_the_standby_is_unprotected(fake: FakeDaemons, run: Run) -> None:
+    fake.primary(standby_ready=False)
+    code, text = run()
+    assert (code, "192.0.2.2 has not confirmed" in text) == (1, True)
+
+
+def test_peer_without_a_connection_is_not_shown_as_down(fake: FakeDaemons, run: Run) -> None:
+    fake.primary(state=PrimaryState.DISCONNECTED, peer_connected=False)
+    assert run()[1].startswith("Health: CRITICAL\nGuests: 1 blocked\nHosts:  here up, 192.0.2.2 not connected\n")
+
+
+def test_exit_code_is_zero_only_in_the_states_with_evidence(fake: FakeDaemons, run: Run) -> None:
+    for secondary in SecondaryState:
+        fake.secondary(replace(STANDBY, state=secondary))
+        assert run()[0] == (secondary not in ("standby", "ended")), secondary
+    fake.secondary(STANDBY)
+    for primary in PrimaryState:
+        fake.primary(state=primary)
+        assert run()[0] == (primary != "protected"), primary
+
+
+@pytest.mark.parametrize(
+    ("state", "code", "expected"),
+    [
+        ("peer-lost", "fencing", "switching"),
+        ("peer-lost", "fence-failed", "blocked"),
+        ("peer-lost", "secondary-vm-lost", "blocked"),
+        ("standby", "secondary-vm-lost", "unprotected"),
+        ("syncing", "sync-interrupted", "unknown"),
+        ("invalidated", guest_ended(EndReason.DESTROYED).code, "stopped"),
+        ("invalidated", guest_ended(EndReason.REBOOT).code, "unprotected"),
+    ],
+)
+def test_problem_refines_the_state(state: str, code: str, expected: str) -> None:
+    assert replace(STANDBY, state=SecondaryState(state), not_ready=Problem(code, "")).verdict[0] == expected
+
+
+@pytest.mark.parametrize("name", ["web", "w" * 50, "w" * 200, 'my  guest\'s "name" ' * 9])
+def test_command_in_a_note_can_be_pasted_into_a_shell(name: str) -> None:
+    command = f"printf %s, standalone {shlex.quote(name)} --force"
+    pasted = set()
+    for length in range(1, 80):
+        lines = tables.wrapped(f"{'x' * length} run `{command}`. Then retry.")
+        assert max(map(len, lines)) <= 80
+        pasted.add("\n".join(lines).split("`")[1])
+    assert {subprocess.check_output(["sh", "-c", each], text=True) for each in pasted} == {
+        f"standalone,{name},--force,"
+    }
+
+
 def test_problem_affects_only_its_guest(fake: FakeDaemons, run: Run) -> None:
-    failed = replace(STANDBY, uuid=OTHER, domain="half", state="failed", reason=Problem("x", "X."), not_ready=NO_FENCE)
+    failed = replace(
+        STANDBY, uuid=OTHER, domain="half", state=SecondaryState.FAILED, reason=Problem("x", "X."), not_ready=NO_FENCE
+    )
     fake.secondary(STANDBY, failed)
-    code, text = run("--exit-code")
+    code, text = run()
     assert code == 1
     (line,) = (line for line in text.splitlines() if "No fence" in line)
-    assert line.startswith("half, secondary: No fence is configured. Set --fence-command.")
-    assert run("--exit-code", "kv")[0] == 0
-    assert run("--exit-code", OTHER)[0] == 1
+    assert line.startswith("half: No fence is configured. Set --fence-command.")
+    assert run("kv")[0] == 0
+    assert run(OTHER)[0] == 1
     fake.secondary(STANDBY)
-    assert run("--exit-code")[0] == 0
+    assert run()[0] == 0
 
 
 @pytest.mark.parametrize("guest", ["kv", "4", UUID.upper()])
 def test_guest_is_selected_by_name_domid_or_uuid(fake: FakeDaemons, run: Run, guest: str) -> None:
     fake.primary()
     fake.secondary(replace(STANDBY, uuid=OTHER, domain="other"))
-    assert [line.split()[0] for line in run(guest)[1].splitlines()] == ["GUEST", "kv"]
+    assert re.findall(r"Guest: +(\S+)", run(guest)[1]) == ["kv"]
+    assert OTHER not in run("--json", guest)[1]
 
 
 def test_unknown_guest_is_an_error(fake: FakeDaemons, run: Run) -> None:
     fake.primary()
     code, text = run("kw")
     assert code == NoSuchDomainError.exit_code
-    assert "No daemon on this host has the guest kw" in text
+    assert "There is no guest kw" in text
 
 
 def test_locked_guest_is_shown_unless_a_daemon_has_it(fake: FakeDaemons, run: Run, tmp_path: Path) -> None:
@@ -164,54 +257,58 @@ def test_locked_guest_is_shown_unless_a_daemon_has_it(fake: FakeDaemons, run: Ru
     records.update(UUID, Ownership.superseded)
     for argv in ((), ("kv",)):
         assert "kv: Another host owns kv" in run(*argv)[1]
-    assert [guest["uuid"] for guest in json.loads(run("--json")[1])["locked_guests"]] == [UUID]
+    assert [guest["start_refusal"]["code"] for guest in json.loads(run("--json")[1])["guests"]] == ["not-owner"]
+    fake.secondary()
+    assert run()[0] == 1
+    fake.secondary(replace(STANDBY, state=SecondaryState.INVALIDATED, since=1, reason=STOPPED))
+    assert "kv: On this host: Another host owns kv" in run()[1]
     fake.secondary(STANDBY)
     assert "owns kv" not in run()[1]
 
 
 def test_split_brain_is_shown_beside_a_ready_daemon_and_fails(fake: FakeDaemons, run: Run, tmp_path: Path) -> None:
     fake.primary()
-    assert run("--exit-code")[0] == 0
+    assert run()[0] == 0
     OwnershipStore(tmp_path).update(
         UUID, lambda old: replace(old, name="kv", conflict=Problem("split-brain", "Split brain: details"))
     )
-    code, text = run("--exit-code")
+    code, text = run()
     assert code == 1
-    assert "kv: Split brain: details" in text
-    assert [guest["problem"]["code"] for guest in json.loads(run("--json")[1])["locked_guests"]] == ["split-brain"]
+    assert "kv: On this host: Split brain: details" in text
+    assert [guest["split_brain"]["code"] for guest in json.loads(run("--json")[1])["guests"]] == ["split-brain"]
 
 
 def test_long_names_are_shortened_in_the_middle(fake: FakeDaemons, run: Run) -> None:
     fake.primary(
         domain="customer-database-frankfurt-" * 9 + "07",
-        state="unprotected",
+        state=PrimaryState.UNPROTECTED,
         peer="2001:db8:85a3:8d3:1319:8a2e:370:7348",
         not_ready=Problem("long", "word " * 100),
     )
     lines = run()[1].splitlines()
     assert max(map(len, lines)) <= tables.WIDTH
-    assert lines[1].startswith("cust")
-    assert ":7348" in lines[1]
-    assert len(lines) > 5, "the reason is wrapped, not truncated"
+    assert lines[5].startswith("cust")
+    assert ":7348" in lines[5]
+    assert run()[1].count("word") == run("4")[1].count("word") == 100, "the reason is wrapped, not truncated"
 
 
 def test_control_characters_in_a_name_are_replaced(fake: FakeDaemons, run: Run) -> None:
     fake.primary(domain="x\n\x1b[2Jy")
     lines = run()[1].splitlines()
-    assert len(lines) == 2
-    assert lines[1].startswith("x??[2Jy")
+    assert len(lines) == 6
+    assert lines[5].startswith("x??[2Jy")
 
 
 def test_long_output_wait_is_shown(fake: FakeDaemons, run: Run) -> None:
     fake.primary(output_waiting_ns=75 * SECOND)
-    assert run()[1].splitlines()[1].split()[-1] == "1m"
+    assert "kv: Output has been waiting for 1m." in run()[1]
 
 
 def test_buffered_and_dropped_packets_are_noted(fake: FakeDaemons, run: Run) -> None:
     buffer = {"output_buffered_packets": 300, "output_buffered_bytes": 16 << 20, "output_limit_bytes": 64 << 20}
     dropped = {"vif4.0": 7, "vif4.1": 0}
     fake.primary(**buffer, output_waiting_ns=75 * SECOND)
-    assert "kv, primary: 300 packets are buffered: 25% of the output buffer (64MiB)" in run()[1]
+    assert "kv: 300 packets are buffered: 25% of the output buffer (64MiB)" in run()[1]
     fake.primary(**buffer, output_dropped_by_interface=dropped, output_dropped_age_ns=60 * SECOND)
     text = unwrapped(run()[1])
     assert "The output buffer (64MiB) overflowed 1m ago. Packets dropped so far: 7 on vif4.0. Shorten" in text
@@ -220,45 +317,54 @@ def test_buffered_and_dropped_packets_are_noted(fake: FakeDaemons, run: Run) -> 
     assert "overflowed" not in run()[1]
 
 
-def test_guest_that_ended_long_ago_is_only_in_the_json(fake: FakeDaemons, run: Run) -> None:
-    ended = replace(STANDBY, domain="old", state="ended", since=time.time() - 2 * status.INACTIVE_SHOWN_FOR)
-    fake.secondary(ended, replace(STANDBY, uuid=OTHER))
-    text = run()[1]
-    assert "old" not in text
-    assert "Not shown: 1 whose protection ended" in text
-    assert '"old"' in run("--json")[1]
+def test_guest_whose_protection_was_ended_long_ago_is_listed_only_on_request(fake: FakeDaemons, run: Run) -> None:
+    old = replace(
+        STANDBY,
+        domain="old",
+        state=SecondaryState.INVALIDATED,
+        since=time.time() - 2 * ENDED_LISTED_FOR,
+        reason=STOPPED,
+    )
+    fake.secondary(old, replace(STANDBY, uuid=OTHER))
+    code, text = run()
+    assert (code, "Guests: 1 protected\n" in text, "No longer protected: old." in text) == (0, True, True)
+    assert STOPPED.message in run("old")[1]
+    fake.secondary(replace(old, reason=Problem("disks-unusable", "The volume has failed.")))
+    assert run()[0] == 1, "a fault does not expire"
 
 
 def test_json_has_every_field_and_typed_problems(fake: FakeDaemons, run: Run) -> None:
     fake.reply("primary", replace(PROTECTED, not_ready=NO_FENCE))
     document = json.loads(run("--json")[1])
     (found,) = document["daemons"]
-    assert document["schema"] == daemons.SCHEMA
+    assert document["schema"] == SCHEMA
     assert (found["role"], found["pid"], found["error"], found["unsafe"]) == ("primary", os.getpid(), None, [])
     not_ready = {"code": "no-fence", "message": NO_FENCE.message, "hint": NO_FENCE.hint}
     assert found["domains"] == [codec.encode(PROTECTED) | {"not_ready": not_ready}]
+    assert [(guest["detail"], guest["primary"]) for guest in document["guests"]] == [(not_ready, *found["domains"])]
 
 
 def test_status_of_another_version_is_accepted(fake: FakeDaemons, run: Run) -> None:
-    fake.reply("primary", {"uuid": UUID, "state": "protected", "since": 0, "future_field": 1})
-    assert run("--exit-code")[0] == 0
+    fake.reply("primary", {"uuid": UUID, "state": "protected", "since": 0, "standby_ready": True, "future_field": 1})
+    assert run()[0] == 0
 
 
 @pytest.mark.parametrize("role", ["primary", "secondary"])
 @pytest.mark.parametrize("domains", [3, "text", [3], ["x"], None])
 def test_invalid_status_is_reported(fake: FakeDaemons, run: Run, role: str, domains: object) -> None:
     fake.reply(role, {"domains": domains})
-    code, text = run("--exit-code")
+    code, text = run()
     assert code == 1
-    assert "returned an invalid status" in text
+    assert "returned an invalid status" in unwrapped(text)
 
 
 def test_unreachable_daemon_is_listed(tmp_path: Path, fake: FakeDaemons, run: Run) -> None:
     fake.primary()
     with Registration(tmp_path, "primary", "5", domid=5, http=None, control_socket=str(tmp_path / "gone")):
-        code, text = run("--exit-code")
+        code, text = run()
     assert code == 1
-    assert "is unreachable at" in text
+    assert "is unreachable at" in unwrapped(text)
+    assert "1 unknown, 1 protected" in text
     assert "kv" in text
 
 
@@ -284,11 +390,11 @@ def test_daemons_with_another_run_directory_are_named(run: Run, monkeypatch: pyt
     ("guests", "protected"),
     [
         ([STANDBY], True),
-        ([STANDBY, replace(STANDBY, uuid=OTHER, state="syncing")], False),
-        ([STANDBY, replace(STANDBY, uuid=OTHER, state="ended")], True),
+        ([STANDBY, replace(STANDBY, uuid=OTHER, state=SecondaryState.SYNCING)], False),
+        ([STANDBY, replace(STANDBY, uuid=OTHER, state=SecondaryState.ENDED)], True),
         ([replace(STANDBY, not_ready=NO_FENCE)], False),
-        ([replace(STANDBY, state="active")], False),
-        ([replace(STANDBY, state="invalidated")], False),
+        ([replace(STANDBY, state=SecondaryState.ACTIVE)], False),
+        ([replace(STANDBY, state=SecondaryState.INVALIDATED)], False),
         ([], False),
     ],
 )
@@ -301,7 +407,7 @@ def test_wait_succeeds_only_if_all_are_protected(
 
 def test_wait_ends_when_the_primary_is_protected(fake: FakeDaemons, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     fake.secondary(STANDBY)
-    fake.primary(state="syncing", not_ready=Problem("syncing", "Syncing."))
+    fake.primary(state=PrimaryState.SYNCING, not_ready=Problem("syncing", "Syncing."))
     polls: list[float] = []
 
     def sleep(seconds: float) -> None:
@@ -318,34 +424,37 @@ def test_blocked_guest_without_primary_is_shown(fake: FakeDaemons, run: Run, mon
     blocked = [daemons.output_blocked(UUID, "shop", 4, "--domid 4")]
     monkeypatch.setattr(daemons, "blocked_guests", lambda run_dir, running: blocked)
     for _ in range(2):
-        code, text = run("--exit-code")
+        code, text = run()
         assert code == 1
         assert "checkpointd primary --domid 4" in unwrapped(text)
-        assert json.loads(run("--json")[1])["blocked_guests"] == codec.encode(blocked)
+        assert [(each["name"], each["state"]) for each in json.loads(run("--json")[1])["guests"]] == [
+            ("shop", "blocked")
+        ]
         assert "shop" not in run("other")[1]
         fake.secondary(STANDBY)
 
 
 def test_failed_over_guest_is_noted_as_unprotected_until_it_has_a_primary(fake: FakeDaemons, run: Run) -> None:
-    fake.secondary(replace(STANDBY, state="active", reason=Problem("failed-over", "Started here.")))
-    assert "Started here. The guest is not protected" in run()[1]
+    fake.secondary(replace(STANDBY, state=SecondaryState.ACTIVE, reason=Problem("failed-over", "Started here.")))
+    assert "unprotected here - - - - kv: Started here. See `checkpointd runbook active`." in unwrapped(run()[1])
     fake.primary()
-    assert "not protected" not in run()[1]
+    assert "unprotected" not in run()[1]
+    assert "Started here." in run("kv")[1]
 
 
 def test_exit_code_failed_over_guest_is_one_until_protected_again(fake: FakeDaemons, run: Run) -> None:
-    fake.secondary(replace(STANDBY, state="active"), replace(STANDBY, uuid=OTHER, domain="db"))
-    assert run("--exit-code")[0] == 1
-    assert run("--exit-code", "db")[0] == 0
+    fake.secondary(replace(STANDBY, state=SecondaryState.ACTIVE), replace(STANDBY, uuid=OTHER, domain="db"))
+    assert run()[0] == 1
+    assert run("db")[0] == 0
     fake.primary()
-    assert run("--exit-code")[0] == 0
+    assert run()[0] == 0
 
 
 def test_untestable_requirement_is_noted_without_failing(fake: FakeDaemons, run: Run) -> None:
     fake.secondary(replace(STANDBY, unverified=("QEMU accepts device_model_args",)))
-    code, text = run("--exit-code")
+    code, text = run()
     assert code == 0
-    assert "kv, secondary: Cannot be tested before a failover: QEMU accepts device_model_args" in text
+    assert "kv: Cannot be tested before a failover: QEMU accepts device_model_args" in text
 
 
 @pytest.mark.parametrize(
@@ -362,74 +471,51 @@ def test_state_of_replica_disks_is_noted(fake: FakeDaemons, run: Run, disks: Rep
     assert note in unwrapped(run()[1])
 
 
-# -------------------------------------------------------------------- --watch
-
-NOW = 1_800_000_000.0
-WEB = replace(
-    PROTECTED,
-    domain="web",
-    since=NOW - 7200,
-    pause_p50_ns=2 * MS,
-    pause_p99_ns=11 * MS,
-    output_buffered_bytes=70_000,
-    disks=PrimaryDiskStatus(bytes=10 << 30),
-)
-MAIL = replace(
-    WEB,
-    uuid=OTHER,
-    domain="mail",
-    state="syncing",
-    not_ready=Problem("resync", "The disks are resyncing."),
-    disks=PrimaryDiskStatus(bytes=10 << 30, out_of_sync_bytes=4 << 30, resync_eta_ns=32 * SECOND),
-)
-DB = replace(
-    STANDBY, uuid="db", domain="db", since=NOW - 7200, disks=ReplicaDiskStatus(state="consistent", journal_used=0.25)
-)
-
-
-def screen(*guests: GuestStatus, error: Problem | None = None, **host: Any) -> list[str]:
-    daemon = DaemonStatus("primary", "4", 7, 1, 4, None, "", error, domains=guests)
-    lines = status.screen(HostOverview(daemons=(daemon,), **host), "alpha", NOW, 24)
-    assert len(lines) <= 24
-    assert max(map(len, lines)) <= status.WATCH_WIDTH
-    return lines
-
-
-def test_watch_shows_both_roles_with_problems_first() -> None:
-    assert screen(WEB, MAIL, DB) == [
-        "08:00:00 UTC  2 of 3 guests healthy  alpha",
+def test_details_have_the_measurements_of_both_roles(fake: FakeDaemons, run: Run) -> None:
+    disks = PrimaryDiskStatus(
+        bytes=10 << 30, out_of_sync_bytes=4 << 30, resync_eta_ns=32 * SECOND, resync_bytes_per_s=128 << 20
+    )
+    fake.primary(state=PrimaryState.SYNCING, output_buffered_bytes=70_000, disks=disks, term=3)
+    fake.secondary(
+        replace(STANDBY, since=time.time() - 7200, disks=ReplicaDiskStatus(state="consistent", journal_used=0.25))
+    )
+    assert run("kv")[1].splitlines()[4:] == [
+        f"Guest:          kv ({UUID})",
+        "State:          syncing",
+        "Host:           here",
+        "Standby:        here",
+        "Term:           3",
+        "Arbiter:        pair",
+        "Primary:        syncing for 3m, peer 192.0.2.2",
+        "  Epoch:        7, 120ms old",
+        "  Interval:     100ms",
+        "  Pause:        median 1.2ms, 99th percentile 22us",
+        "  Output:       waiting for 90ms, 70,000 bytes buffered",
+        "  Disks:        10GiB, 60% in sync",
+        "Secondary:      standby for 2h, peer 192.0.2.1",
+        "  Disks:        consistent, journal 25% used",
         "",
-        "GUEST  STATE      FOR  AGE    EVERY  P50  P99   OUTPUT  WAITING  DISKS",
-        "mail   syncing    2h   120ms  100ms  2ms  11ms  69K     90ms     60% 32s",
-        "web    protected  2h   120ms  100ms  2ms  11ms  69K     90ms     in sync",
-        "",
-        "REPLICA  STATE    FOR  AGE  EVERY  PEER       DISKS       JOURNAL",
-        "db       standby  2h   -    -      192.0.2.1  consistent  25%",
-        "",
-        "mail: The disks are resyncing.",
+        "kv: Disk resync: 4096MiB of 10GiB remaining, 32s at 128MiB/s.",
     ]
 
 
-def test_watch_with_many_long_names_fits_one_screen() -> None:
-    names = [f"{number:02}-customer-database-frankfurt" for number in range(40)]
-    lines = screen(*(replace(MAIL, domain=name, state="unprotected") for name in names))
-    assert lines[-1].endswith("more lines: see `checkpointd status`")
+def test_watch_draws_one_screen_of_the_page_with_problems_first(
+    fake: FakeDaemons, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    healthy = (replace(STANDBY, uuid=str(n), domain=f"{n:02}-customer-database-frankfurt") for n in range(40))
+    fake.secondary(*healthy, replace(STANDBY, not_ready=NO_FENCE))
+    page = run()[1].splitlines()
+    monkeypatch.setenv("LINES", "24")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setattr(time, "sleep", interrupt)
+    _, *shown, last = re.sub(r"\x1b\[[?\d]*[a-zA-Z]", "", run("--watch")[1]).splitlines()
+    assert (shown, last) == (page[:22], f"{len(page) - 22} more lines: see `checkpointd status`")
+    assert shown[5].startswith("kv ")
 
 
-def test_watch_counts_unprotected_guests_as_unhealthy() -> None:
-    survivor = replace(DB, state="active")
-    assert "0 of 1 guests" in screen(survivor)[0]
-    assert "2 of 2 guests" in screen(survivor, replace(WEB, uuid=DB.uuid))[0]
-    assert "0 of 1 guests" in screen(blocked_guests=(daemons.output_blocked(UUID, "shop", 4, ""),))[0]
-
-
-def test_watch_without_guests_shows_the_reason() -> None:
-    assert "No daemon" in screen()[-1]
-    assert screen(error=Problem("daemon-unreachable", "The primary hangs."))[-1] == "The primary hangs."
-
-
-def test_watch_without_a_terminal_prints_once(fake: FakeDaemons, run: Run) -> None:
-    fake.primary()
-    code, text = run("--watch")
-    assert code == 0
-    assert "1 of 1 guests healthy" in text
+def test_watch_without_a_terminal_prints_the_page_once(fake: FakeDaemons, run: Run) -> None:
+    fake.primary(not_ready=NO_FENCE)
+    assert run("--watch") == run()

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from checkpointd.admin.daemons import DaemonStatus, HostOverview
-from checkpointd.cli import cluster_status
-from checkpointd.cli.status import MemberStatus
+from checkpointd.admin.daemons import DaemonStatus
+from checkpointd.admin.status import Health, LocalFacts, Status, status_of
+from checkpointd.cli import status_page
 from checkpointd.cli.tables import WIDTH
 from checkpointd.cluster.reports import (
     DomainState,
@@ -23,7 +23,8 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
-from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestState, Health, summarize
+from checkpointd.cluster.summary import EtcdSummary, summarize
+from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
     ColoStatus,
     GuestStatus,
@@ -32,6 +33,7 @@ from checkpointd.daemon.status import (
     ReplicaStatus,
     SecondaryVmStatus,
 )
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.colo import problems as colo_problems
 from checkpointd.secondary.guest.monitor import CHECK_PENDING
@@ -53,6 +55,7 @@ ALONE = RECORD.next(ALPHA.id, None, Cause.STANDBY)
 QUORUM = EtcdSummary(quorum=True, members=3)
 NO_QUORUM = EtcdSummary(quorum=False, members=3, error="No member responds.")
 FULL = Problem("no-space", "beta has no space.", "Add some.")
+NO_DAEMONS = LocalFacts("alpha", 0)
 RUNNING = GuestReport(domain=DomainState.RUNNING)
 
 
@@ -75,8 +78,10 @@ def summary(
     etcd: EtcdSummary = QUORUM,
     frozen: Problem | None = None,
     statuses: tuple[GuestStatus, ...] = (),
+    without_status: Host | None = None,
+    local: LocalFacts = NO_DAEMONS,
     **spec: Any,
-) -> ClusterSummary:
+) -> Status:
     """Summarize two hosts with one guest. A host without a report is down."""
     state = ClusterState(
         hosts={BETA.id: BETA, ALPHA.id: ALPHA},
@@ -84,21 +89,30 @@ def summary(
         frozen=frozen,
     )
     reports = {each.id: HostReport(guests={UUID: guest}) for each, guest in ((ALPHA, alpha), (BETA, beta)) if guest}
-    return summarize(state, reports, etcd, dict.fromkeys(reports, statuses))
+    statuses += (
+        primary(),
+        ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0),
+    )  # the first of each role is used
+    replies = {each: statuses for each in reports if state.hosts[each] != without_status}
+    return status_of(local, summarize(state, reports, etcd, replies))
+
+
+def page(status: Status, *, detailed: bool = False) -> list[str]:
+    return status_page.page(status, 0, detailed=detailed)
 
 
 def primary(**fields: Any) -> PrimaryStatus:
-    return PrimaryStatus(uuid=UUID, state="protected", since=0, **fields)
+    return PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=0, **fields)
 
 
 VM_LOST = ReplicaStatus(
     uuid=UUID,
-    state="peer-lost",
+    state=SecondaryState.PEER_LOST,
     since=0,
     secondary_vm=SecondaryVmStatus(state="failed", lost=Problem("secondary-vm-lost", "It has ended.")),
 )
 
-CASES: dict[str, tuple[ClusterSummary, str]] = {
+CASES: dict[str, tuple[Status, str]] = {
     "standby's agent is down": (summary(beta=None), "unprotected agent-unreachable"),
     "owner's agent is down": (summary(None), "unprotected agent-unreachable"),
     "owner is lost": (summary(None, replica(ReplicaState.PEER_LOST)), "switching failing-over"),
@@ -113,7 +127,9 @@ CASES: dict[str, tuple[ClusterSummary, str]] = {
     "standby is lost": (summary(engine(EngineState.PEER_LOST), None), "blocked standby-lost"),
     "standby and etcd are lost": (summary(engine(EngineState.PEER_LOST), None, etcd=NO_QUORUM), "blocked no-quorum"),
     "engine has died": (summary(replace(RUNNING, output_blocked=True)), "blocked standby-lost"),
-    "engine hangs": (summary(engine(EngineState.UNRESPONSIVE)), "unprotected daemon-unresponsive"),
+    "engine hangs": (summary(engine(EngineState.UNRESPONSIVE)), "unknown daemon-unresponsive"),
+    "primary's status is missing": (summary(without_status=ALPHA), "unknown daemon-unresponsive"),
+    "secondary's status is missing": (summary(without_status=BETA), "unknown daemon-unresponsive"),
     "first copy": (summary(engine(EngineState.SYNCING), replica(ReplicaState.SYNCING)), "syncing copying"),
     "no standby": (summary(RUNNING, record=ALONE), "unprotected awaiting-standby"),
     "standby refuses": (summary(replace(RUNNING, problem=FULL), record=ALONE), "unprotected no-space"),
@@ -128,8 +144,8 @@ CASES: dict[str, tuple[ClusterSummary, str]] = {
     "shut down": (summary(GuestReport(), desired=Desired.STOPPED), "stopped guest-stopped"),
     "shut down, host off": (summary(None, None, desired=Desired.STOPPED), "stopped guest-stopped"),
     "first readiness check": (
-        summary(statuses=(ReplicaStatus(uuid=UUID, state="standby", since=0, not_ready=CHECK_PENDING),)),
-        "syncing copying",
+        summary(statuses=(ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, not_ready=CHECK_PENDING),)),
+        "syncing readiness-check-pending",
     ),
     "secondary VM is lost": (summary(statuses=(primary(not_ready=colo_problems.VM_LOST),)), "unprotected colo-vm-lost"),
     "secondary VM and guest are lost": (
@@ -137,7 +153,7 @@ CASES: dict[str, tuple[ClusterSummary, str]] = {
         "blocked secondary-vm-lost",
     ),
     "failover would fail": (
-        summary(statuses=(ReplicaStatus(uuid=UUID, state="standby", since=0, not_ready=FULL),)),
+        summary(statuses=(ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, not_ready=FULL),)),
         "unprotected no-space",
     ),
 }
@@ -151,10 +167,10 @@ def test_guest_in_situation_has_state_and_code(name: str) -> None:
     assert f"{guest.state} {guest.detail.code}" == expected
     assert cluster.protected == (guest.state is GuestState.STOPPED)
     assert (cluster.health is Health.CRITICAL) == (guest.state is GuestState.BLOCKED)
-    assert codec.loads(ClusterSummary, codec.dumps(cluster)) == cluster
-    page = cluster_status.page(cluster)
-    assert max(map(len, page)) <= WIDTH
-    assert str(guest.detail) in " ".join(" ".join(page).split())
+    assert codec.loads(Status, codec.dumps(cluster)) == cluster
+    for lines in (page(cluster), page(cluster, detailed=True)):
+        assert max(map(len, lines)) <= WIDTH
+        assert str(guest.detail) in " ".join(" ".join(lines).split())
 
 
 def test_guest_is_protected_only_if_engine_and_replica_agree_in_term() -> None:
@@ -174,13 +190,13 @@ def test_summary_with_outdated_state_uses_newest_adopted_record() -> None:
 def test_cluster_that_cannot_change_records_is_not_protected(obstacle: dict[str, Any]) -> None:
     cluster = summary(**obstacle)
     assert (cluster.guests[0].state, cluster.protected, cluster.health) == ("protected", False, "critical")
-    assert "can fail over" in " ".join(cluster_status.page(cluster))
+    assert "can fail over" in " ".join(page(cluster))
 
 
 def test_cluster_with_unhealthy_etcd_member_is_protected_and_degraded() -> None:
     cluster = summary(etcd=replace(QUORUM, unhealthy=("https://gamma:2379",)))
     assert (cluster.protected, cluster.health) == (True, "degraded")
-    assert "etcd: 2 of 3" in cluster_status.page(cluster)[0]
+    assert "etcd:   2 of 3 members healthy; unhealthy: https://gamma:2379" in page(cluster)
 
 
 def test_unmanaged_guest_is_omitted() -> None:
@@ -189,55 +205,79 @@ def test_unmanaged_guest_is_omitted() -> None:
 
 
 def test_page_of_healthy_cluster_has_one_line_per_guest() -> None:
-    assert cluster_status.page(summary(statuses=(primary(epoch_age_ns=22_000_000),))) == [
-        "Cluster: HEALTHY   etcd: 3 of 3   alpha: up   beta: up",
-        "GUEST  STATE      HOST   STANDBY  LAG   DETAIL",
-        "web    protected  alpha  beta     22ms",
+    assert page(summary(statuses=(primary(epoch_age_ns=22_000_000),))) == [
+        "Health: HEALTHY",
+        "Guests: 1 protected",
+        "Hosts:  alpha up, beta up",
+        "etcd:   3 of 3 members healthy",
+        "",
+        "GUEST  STATE      HOST   STANDBY  MODE   LAG   PAUSE",
+        "web    protected  alpha  beta     remus  22ms  -",
     ]
 
 
 def test_page_during_first_copy_shows_progress() -> None:
     status = primary(ram_pages=1000, copied_pages=250, disks=PrimaryDiskStatus(bytes=100, out_of_sync_bytes=60))
     cluster = summary(engine(EngineState.SYNCING), statuses=(status,))
-    assert cluster_status.page(cluster)[2].endswith("Copying to beta: disks 40%, memory 25%.")
+    assert "web: Copying to beta: disks 40%, memory 25%." in page(cluster)
 
 
-@pytest.mark.parametrize("problem", [None, FULL])
-def test_member_with_pair_guest_shows_it_separately_and_counts_it(problem: Problem | None) -> None:
-    mail = replace(primary(domain="mail", not_ready=problem), uuid="other")
-    entry = DaemonStatus("primary", UUID, 1, 1, 4, None, "", domains=(primary(domain="web"),))
-    host = HostOverview(daemons=(entry, replace(entry, id="other", domains=(mail,))))
-    member = MemberStatus.of(summary(), host, ())
-    cluster, _, pair = "\n".join(member.page(0)).partition("Outside the cluster")
-    assert ("web" in cluster, "mail" in cluster, "web" in pair, "mail" in pair) == (True, False, False, True)
-    assert member.protected == (problem is None)
+def local_daemons(*guests: GuestStatus) -> LocalFacts:
+    roles = {PrimaryStatus: "primary", ReplicaStatus: "secondary"}
+    return LocalFacts(
+        "alpha", 0, [DaemonStatus(roles[type(g)], g.uuid, 1, 1, 4, None, "", domains=(g,)) for g in guests]
+    )
+
+
+@pytest.mark.parametrize(("problem", "state"), [(None, "protected"), (FULL, "unprotected")])
+def test_member_with_pair_guest_lists_it_in_the_same_table_and_counts_it(problem: Problem | None, state: str) -> None:
+    mail = primary(domain="mail", not_ready=problem, peer="192.0.2.9", peer_connected=True, standby_ready=True)
+    status = summary(local=local_daemons(primary(domain="web"), replace(mail, uuid="other")))
+    assert [line.split()[:4] for line in page(status)[6:8]] == [
+        ["mail", state, "alpha", "192.0.2.9"],
+        ["web", "protected", "alpha", "beta"],
+    ]
+    assert page(status)[2] == "Hosts:  alpha up, beta up, 192.0.2.9 up"
+    assert ([guest.arbiter for guest in status.guests], status.protected) == (["pair", "cluster"], problem is None)
+
+
+@pytest.mark.parametrize(("term", "protected"), [(RECORD.term, True), (RECORD.term + 1, False)])
+def test_guest_that_has_left_the_cluster_counts_only_after_a_failover_in_a_pair(term: int, protected: bool) -> None:
+    active = ReplicaStatus(uuid=UUID, state=SecondaryState.ACTIVE, since=0, term=term)
+    assert summary(RUNNING, desired=Desired.UNMANAGED, local=local_daemons(active)).protected is protected
+
+
+def test_split_brain_on_a_third_host_is_critical_there() -> None:
+    record = replace(Ownership(UUID), conflict=Problem("split-brain", "Split brain."))
+    status = summary(local=LocalFacts("gamma", 0, records=[record]))
+    assert (status.guests[0].state, status.protected, status.health) == ("protected", False, "critical")
+    assert page(status)[-1] == "web: On this host: Split brain."
 
 
 def test_heading_with_many_hosts_wraps() -> None:
     hosts = [replace(host(f"host-{number:02}"), drain=Drain.OPERATOR) for number in range(16)]
-    lines = cluster_status.heading(summarize(ClusterState(hosts={each.id: each for each in hosts}), {}, QUORUM))
+    lines = page(status_of(NO_DAEMONS, summarize(ClusterState(hosts={each.id: each for each in hosts}), {}, QUORUM)))
     assert max(map(len, lines)) <= WIDTH
-    assert " ".join(lines).count(": down, drained") == 16
+    assert " ".join(" ".join(lines).split()).count(" down (drained)") == 16
 
 
 def test_page_before_sync_has_started_shows_no_progress() -> None:
     """Until the disks are compared, no region counts as out of sync."""
-    status = replace(primary(ram_pages=1000, disks=PrimaryDiskStatus(bytes=100)), state="connecting")
+    status = replace(primary(ram_pages=1000, disks=PrimaryDiskStatus(bytes=100)), state=PrimaryState.CONNECTING)
     cluster = summary(engine(EngineState.SYNCING), statuses=(status,))
-    assert cluster_status.page(cluster)[2].endswith("Copying to beta.")
+    assert page(cluster)[-1].endswith("Copying to beta.")
 
 
 def test_page_with_colo_guest_shows_mode_and_no_lag_behind_a_matching_vm() -> None:
     colo = ColoStatus(mode="colo", released_by_comparison=99, released_by_checkpoint=1)
-    matching = ReplicaStatus(uuid=UUID, state="standby", since=0, copy_to_promote="secondary-vm")
-    assert cluster_status.page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), matching)))[1:] == [
-        "GUEST  STATE      HOST   STANDBY  LAG  MODE  COMPARED  DETAIL",
-        "web    protected  alpha  beta     -    colo  99%",
+    matching = ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, copy_to_promote="secondary-vm")
+    assert page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), matching)))[-1:] == [
+        "web    protected  alpha  beta     colo  -    -"
     ]
 
 
 def test_guest_that_has_fallen_back_to_remus_is_protected_and_shows_why() -> None:
     cluster = summary(statuses=(primary(colo=ColoStatus(reason=FULL)),))
     assert cluster.protected
-    assert f"Remus is in effect. {FULL}" in " ".join(cluster_status.page(cluster))
-    assert "COMPARED" in " ".join(MemberStatus.of(cluster, HostOverview(daemons=()), ["web"]).page(0))
+    assert f"Remus is in effect. {FULL}" in " ".join(page(cluster))
+    assert "Compared" in " ".join(page(cluster, detailed=True))

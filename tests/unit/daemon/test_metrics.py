@@ -9,15 +9,16 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
-from checkpointd.daemon.status import PROTECTED_STATES, PrimaryStatus, ReplicaStatus
-from checkpointd.daemon.status_snapshot import NOT_EXPECTED
+from checkpointd.daemon.states import GUEST_STATES
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.status_snapshot import NOT_EXPECTED, is_protected
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 from tests.support.fakes.driver import publish
 
-STATES = ("connecting", "protected")
+STATES = (PrimaryState.CONNECTING, PrimaryState.PROTECTED)
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 WHOSE = re.compile(r'(?:role|domain|uuid)="[^"]*",?')
 # Timestamp gauges, which appear only after their event.
@@ -62,7 +63,7 @@ def test_primary_exports_every_series_from_the_start(primary: PrimaryMetrics) ->
     primary.committed(1)
     primary.sent(1)
     primary.alarm()
-    publish(primary, PrimaryStatus(uuid=UUID, state="protected", since=1))
+    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=1))
     primary.heartbeat_rtt(1)
     assert lasting(primary.registry) == before
 
@@ -78,7 +79,7 @@ def test_secondary_exports_every_series_from_the_start() -> None:
     standby.committed(5_000_000)
     standby.discarded()
     standby.audited(16, 1)
-    publish(standby, ReplicaStatus(uuid=UUID, state="protected", since=1))
+    publish(standby, ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=1))
     metrics.auth_failures(3)
     metrics.bad_frame()
     assert lasting(metrics.registry) == before
@@ -140,7 +141,7 @@ def test_lost_log_records_are_exported(primary: PrimaryMetrics) -> None:
 
 
 def test_state_sets_exactly_one_sample(primary: PrimaryMetrics) -> None:
-    publish(primary, PrimaryStatus(uuid=UUID, state="protected", since=1))
+    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=1))
     found = values(primary.registry)
     assert found['checkpointd_state{checkpointd_state="protected"}'] == 1
     assert found['checkpointd_state{checkpointd_state="connecting"}'] == 0
@@ -203,15 +204,9 @@ def test_every_series_has_identifying_labels(primary: PrimaryMetrics) -> None:
 
 
 def test_every_state_is_classified() -> None:
-    """A new state must be classified deliberately: one in neither set counts as unprotected, and raises an alert."""
-    assert not PROTECTED_STATES & NOT_EXPECTED
-    known = {str(state) for state in (*PrimaryState, *SecondaryState)}
-    assert known >= PROTECTED_STATES | NOT_EXPECTED
-    assert known - PROTECTED_STATES - NOT_EXPECTED == {
-        *("connecting", "syncing", "disconnected", "invalidating", "unprotected", "handed-over"),
-        *("probing", "engine-lost", "fencing", "promoting", "active", "failed", "failover-interrupted", "quarantined"),
-        *("peer-lost", "claiming", "claimed"),
-    }
+    assert set(GUEST_STATES) == {*PrimaryState, *SecondaryState}
+    assert {str(state) for state in GUEST_STATES if is_protected(state)} == {"protected", "standby"}
+    assert set(map(str, NOT_EXPECTED)) == {"waiting", "invalidated", "ended", "stopping", "stopped"}
 
 
 @pytest.mark.parametrize("role", ["primary", "secondary"])
@@ -226,8 +221,10 @@ def test_state_timestamps_follow_protection(role: str) -> None:
     }[role]
 
     def state_of(state: str) -> None:
-        publish(primary, PrimaryStatus(uuid=UUID, state=state, since=now))
-        publish(secondary.domain(UUID), ReplicaStatus(uuid=UUID, state=state, since=now))
+        if role == "primary":
+            publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState(state), since=now))
+        else:
+            publish(secondary.domain(UUID), ReplicaStatus(uuid=UUID, state=SecondaryState(state), since=now))
 
     def since() -> tuple[float | None, float | None]:
         found = values(metrics.registry)
@@ -279,7 +276,7 @@ def test_concurrent_counting_loses_nothing(primary: PrimaryMetrics) -> None:
 
 
 def test_guest_without_a_snapshot_is_not_reported_as_ready() -> None:
-    metrics = SecondaryMetrics(["waiting"])
+    metrics = SecondaryMetrics([SecondaryState.WAITING])
     metrics.domain("guest").internal_error()
     samples = [sample for family in metrics.registry.collect() for sample in family.samples]
     assert [sample.value for sample in samples if sample.name == "checkpointd_ready"] == [0]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from checkpointd.cli.status import output_notes
+from checkpointd.cli.status_page import output_notes
+from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.stats import OutputDelay, PrimaryStats
@@ -52,7 +53,9 @@ def test_output_repair_raises_one_alarm_and_shows_in_status() -> None:
     for repairs in (0, 1, 1):
         stats.output(OutputStats(0, 0, 1, 0, 0, buffering=True, repairs=repairs), {})
     metrics.alarm.assert_called_once_with()
-    assert "repairs: 1" in " ".join(output_notes(stats.add_to(PrimaryStatus(uuid="u", state="protected", since=0))))
+    assert "repairs: 1" in " ".join(
+        output_notes(stats.add_to(PrimaryStatus(uuid="u", state=PrimaryState.PROTECTED, since=0)))
+    )
 
 
 def test_waiting_follows_packets_that_leave_without_a_checkpoint() -> None:

@@ -11,9 +11,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.cluster.summary import GuestState
-from checkpointd.primary.machine import PrimaryState
-from checkpointd.secondary.machine import SecondaryState
+from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from tests.support.rigs.prometheus import DEPLOY, program
 
 RULES = DEPLOY / "prometheus" / "alerts.yml"

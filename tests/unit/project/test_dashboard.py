@@ -151,7 +151,10 @@ def test_colo_panels_and_alerts_select_label_values_that_the_daemons_export() ->
     exported = set()
     for code in re.findall(r'"(colo-[a-z-]+)"', inspect.getsource(problems)):
         publish(
-            primary, PrimaryStatus(uuid="uuid", state="protected", since=0, colo=ColoStatus(reason=Problem(code, "")))
+            primary,
+            PrimaryStatus(
+                uuid="uuid", state=PrimaryState.PROTECTED, since=0, colo=ColoStatus(reason=Problem(code, ""))
+            ),
         )
         for family in (*primary.registry.collect(), *secondary.registry.collect()):
             exported |= {(sample.name, *label) for sample in family.samples for label in sample.labels.items()}

@@ -10,12 +10,11 @@ from checkpointd.cli.main import exit_codes
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import config, options
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
-from checkpointd.primary.machine import PrimaryState
-from checkpointd.secondary.machine import SecondaryState
+from checkpointd.daemon.states import GUEST_STATES
 from tests.support import ROOT
 
 DEPLOY = ROOT / "deploy"
-STATES = sorted({str(state) for state in (*PrimaryState, *SecondaryState)})
+STATES = sorted(GUEST_STATES)
 
 
 def series() -> set[str]:

@@ -9,11 +9,9 @@ import sys
 import pytest
 
 from checkpointd.cli import main
-from checkpointd.cluster.summary import GuestState
 from checkpointd.daemon import runbook
+from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.primary.machine import PrimaryState
-from checkpointd.secondary.machine import SecondaryState
 from deploy.runbook_html import anchor, page
 from tests.support import ROOT
 from tests.support.docs import generate

@@ -227,8 +227,8 @@ def test_strategy_covers_every_message_class() -> None:
 def test_binary_payloads_match_specification() -> None:
     _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5), session=1, term=0)
     assert beat.hex() == "0100000000000000020000000000000003000000000000000400000005000000"
-    _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,)), session=1, term=0)
-    assert echo.hex() == "01000000000000000200000000000000040000000000000001000000000000000500000000000000"
+    _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,), True), session=1, term=0)
+    assert echo.hex() == "01000000000000000200000000000000040000000000000001000000010000000500000000000000"
     _, committed = encode(Committed(9, 5, 6), session=1, term=0)
     assert committed.hex() == "05000000000000000600000000000000"
 

@@ -34,6 +34,8 @@ from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
 from checkpointd.cluster.store import frozen_key
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.requests import Handlers
+from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
@@ -66,7 +68,7 @@ class FakeAgent:
         handlers: Handlers = {
             requests.Report: lambda known: self.report(),
             requests.Wake: lambda caller: None,
-            requests.DaemonStatuses: lambda: {"daemons": []},
+            requests.DaemonStatuses: self.status,
             requests.History: lambda guest=None: [
                 each for each in self.events if not guest or selector.matches(guest, each)
             ],
@@ -99,6 +101,16 @@ class FakeAgent:
     def purge_volumes(self, uuid: str) -> list[str]:
         self.purged = True
         return ["/dev/vg/web"]
+
+    def status(self) -> dict[str, object]:
+        guests = self.report().guests.items()
+        primaries = [
+            PrimaryStatus(uuid=uuid, state=PrimaryState.PROTECTED, since=0) for uuid, it in guests if it.engine
+        ]
+        replicas = [
+            ReplicaStatus(uuid=uuid, state=SecondaryState.STANDBY, since=0) for uuid, it in guests if it.replica
+        ]
+        return {"daemons": [codec.encode(each) for each in (*primaries, SecondaryStatus(domains=tuple(replicas)))]}
 
     def report(self) -> HostReport:
         guests = {uuid: self._report_of(guest) for uuid, guest in self.cluster.state.guests.items()}
@@ -367,7 +379,7 @@ def test_switchover_moves_a_guest_whose_volume_path_has_changed(
 ) -> None:
     """This is the runbook's remedy."""
     problem = NO_SPACE
-    monkeypatch.setattr(summary._GuestView, "_replicating", lambda *_: (summary.GuestState.UNPROTECTED, problem))
+    monkeypatch.setattr(summary._GuestView, "_replicating", lambda *_: (GuestState.UNPROTECTED, problem))
     protected.refuses("switchover web", 14, "only a protected guest can move")
     problem = volume_path_changed({"xvda": "/dev/vg/web"})
     code, output = protected.run("switchover web")
@@ -455,8 +467,8 @@ def test_commands_outside_cluster_are_refused(tmp_path: Path, monkeypatch: pytes
 
 def test_status_without_etcd_and_local_agent_shows_newest_records(protected: FakeCluster) -> None:
     code, output = protected.run("status --wait protected")
-    assert (code, output.splitlines()[2].split()) == (0, ["web", "protected", "alpha", "beta", "-"])
-    assert "Standby: beta" in protected.run("status web")[1]
+    assert (code, output.splitlines()[-1].split()) == (0, ["web", "protected", "alpha", "beta", "remus", "-", "-"])
+    assert "Standby:        beta" in protected.run("status web")[1]
     assert protected.run("status mail")[0] == 4
 
     lose_etcd(protected)
@@ -464,7 +476,7 @@ def test_status_without_etcd_and_local_agent_shows_newest_records(protected: Fak
     moved = protected.web.record.next(protected.beta.host.id, None, Cause.FAILOVER)
     protected.state = replace(protected.state, guests={WEB.uuid: replace(protected.web, record=moved)})
     code, output = protected.run("status --json")
-    shown = json.loads(output)["cluster"]
+    shown = json.loads(output)
     assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, False])
     assert [(guest["host"], guest["state"]) for guest in shown["guests"]] == [("beta", "unprotected")]
     assert protected.run("status --wait protected --timeout 1ms")[0] == 14

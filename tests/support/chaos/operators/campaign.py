@@ -28,7 +28,7 @@ SLOW = "rate 8mbit burst 20k latency 400ms"
 INSPECTIONS = (
     ("status",),
     ("status", "--json"),
-    ("status", "--exit-code"),
+    ("status", "--watch"),
     ("history",),
     ("history", "--json"),
     ("guest", "list"),

@@ -78,11 +78,11 @@ class ClusterSite(Site):
         """Return the guest's state in `checkpointd status`, with the reason and the advice."""
         text = self.machines[0].call("status", "status", "--json", timeout=START_TIMEOUT)[1]
         try:
-            cluster = json.loads(text)["cluster"]
-            (guest,) = cluster["guests"]
+            status = json.loads(text)
+            (guest,) = status["guests"]
         except (ValueError, KeyError):
             return text or "no status"
-        problems = (each for each in (guest["detail"], cluster["frozen"]) if each)
+        problems = (each for each in (guest["detail"], *status["problems"]) if each)
         return f"{guest['state']} on {guest['host']}: " + " ".join(" ".join(each.values()) for each in problems)
 
     def _follow_advice(self, status: str) -> None:

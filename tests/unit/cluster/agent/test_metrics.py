@@ -14,8 +14,9 @@ from checkpointd.daemon import requests
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.registry import Registration
+from checkpointd.daemon.states import PrimaryState
 
-STATES = ("connecting", "protected")
+STATES = (PrimaryState.CONNECTING, PrimaryState.PROTECTED)
 
 
 def texts() -> list[str]:

@@ -11,7 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.cli.status import replica_disk_notes
+from checkpointd.cli.status_page import replica_disk_notes
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.daemon.status import ReplicaDiskStatus, ReplicaStatus
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.native.write_log import REGION_BYTES
@@ -87,7 +88,9 @@ class Secondary:
 
     @property
     def status_text(self) -> str:
-        return "\n".join(replica_disk_notes(ReplicaStatus(uuid=UUID, state="syncing", since=0), self.status))
+        return "\n".join(
+            replica_disk_notes(ReplicaStatus(uuid=UUID, state=SecondaryState.SYNCING, since=0), self.status)
+        )
 
     def contains(self, content: bytes) -> bool:
         """Compare here, because pytest takes minutes to print the difference."""

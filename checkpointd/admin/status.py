@@ -1,0 +1,283 @@
+"""The status that an operator sees: the guests of the cluster, those in a pair with this host, and their health.
+
+A guest of the cluster is summarized from the reports of all agents (cluster/summary.py). A pair has no agent, so its
+guests are summarized here, from this host's daemons and records. Everything after that is common to both.
+
+The comment on each field of Status is its description in the reference manual.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Final
+
+from checkpointd.admin import daemons
+from checkpointd.admin.daemons import BlockedGuest, DaemonStatus
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, host_name, lag_ns
+from checkpointd.daemon import runbook
+from checkpointd.daemon.states import GuestState, SecondaryState
+from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, Verdict, worst
+from checkpointd.ha import start_rules
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util import selector
+from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.problem import Problem
+
+SCHEMA: Final = 4  # of `status --json`; increases when a field is removed or changes its meaning
+ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
+# The reasons with which a secondary reports that protection was ended by request, and not by a fault.
+_ENDED_BY_REQUEST: Final = ("guest-ended", "protection-stopped", "evicted")
+
+
+class Health(StrEnum):
+    """The state of all listed guests and their hosts."""
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"  # a guest is not protected, or a host or an etcd member is not known to be up
+    CRITICAL = "critical"  # a guest is blocked or has a split brain, or a fault affects all guests
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Status:
+    """The top-level object."""
+
+    schema: int = SCHEMA  # the version of this format
+    health: Health  # `healthy`, `degraded` or `critical`
+    protected: bool  # whether every guest that should run is protected and could fail over; the exit code is then 0
+    problems: tuple[Problem, ...]  # the faults that affect all guests, such as `no-quorum` or a frozen cluster
+    etcd: EtcdSummary | None  # null unless this host is a member of a cluster
+    hosts: tuple[HostSummary, ...]  # the members of the cluster or else this host, then the peers of this host
+    guests: tuple[GuestSummary, ...]  # by name
+    former_guests: tuple[str, ...]  # the names of guests whose protection was ended; they are listed only on request
+    daemons: tuple[DaemonStatus, ...]  # the replies of the daemons on this host
+
+
+@dataclass(frozen=True, slots=True)
+class LocalFacts:
+    """What this host has, without a query to any other."""
+
+    name: str
+    now: float  # Unix time
+    daemons: Sequence[DaemonStatus] = ()
+    blocked: Sequence[BlockedGuest] = ()
+    records: Sequence[Ownership] = ()  # one for each guest and namespace
+
+    @classmethod
+    def read(cls, name: str, run_dir: Path, state_dir: Path) -> LocalFacts:
+        """Raises DaemonError if the daemons cannot be listed."""
+        running = daemons.query_all(run_dir)
+        records: list[Ownership] = []
+        with suppress(OSError, CheckpointdError):  # the state directory belongs to another user
+            for store in OwnershipStore.all_in(state_dir):
+                records += store.records()
+        return cls(name, time.time(), running, daemons.blocked_guests(run_dir, running), records)
+
+
+@contextmanager
+def reader(run_dir: Path, state_dir: Path, selection: Sequence[str] = ()) -> Iterator[Callable[[], Status]]:
+    """Yield a function that returns the current status. On a member, each call queries etcd and all agents.
+
+    `selection` is as for status_of(). Both raise CheckpointdError if this host's own files are unusable.
+    """
+    membership = Membership.load(state_dir)
+    if membership is None:
+        yield lambda: status_of(LocalFacts.read(socket.gethostname(), run_dir, state_dir), None, selection)
+        return
+    from checkpointd.admin.cluster.client import ClusterClient  # late, because only a member needs the etcd client
+
+    with ClusterClient(membership) as client:
+
+        def read() -> Status:
+            survey = client.survey(members=True)
+            local = LocalFacts.read(host_name(survey.state, client.host), run_dir, state_dir)
+            return status_of(local, survey.summary, selection)
+
+        yield read
+
+
+def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequence[str] = ()) -> Status:
+    """Return the status, limited to the guests with these names, domain IDs or UUIDs if any are given. Pure."""
+    guests, former = _guests(local, cluster)
+    if selection:
+        guests = [each for each in guests + former if any(selector.matches(name, each) for name in selection)]
+        former = []
+    members = cluster.hosts if cluster else (_pair_host(local.name, guests, up=True),)
+    hosts = (*members, *_peers(guests, members))
+    problems = tuple(_problems(local, cluster))
+    etcd = cluster.etcd if cluster else None
+
+    critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
+    protected = not critical and all(each.state in (GuestState.PROTECTED, GuestState.STOPPED) for each in guests)
+    healthy = protected and all(host.up for host in hosts) and not (etcd and etcd.unhealthy)
+    return Status(
+        health=Health.HEALTHY if healthy else Health.CRITICAL if critical else Health.DEGRADED,
+        protected=protected,
+        problems=problems,
+        etcd=etcd,
+        hosts=hosts,
+        guests=tuple(sorted(guests, key=lambda guest: (guest.name, guest.uuid))),
+        former_guests=tuple(sorted(guest.name for guest in former)),
+        daemons=daemons.only({guest.uuid for guest in guests}, local.daemons) if selection else tuple(local.daemons),
+    )
+
+
+def _guests(local: LocalFacts, cluster: ClusterSummary | None) -> tuple[list[GuestSummary], list[GuestSummary]]:
+    """Return the current guests, and those whose protection was ended."""
+    managed, left = (cluster.guests, cluster.left) if cluster else ((), {})
+    guests = [replace(guest, split_brain=_LocalGuest(guest.uuid, local).split_brain) for guest in managed]
+    former: list[GuestSummary] = []
+    uuids = {
+        *(guest.uuid for guest in daemons.guests_of(local.daemons)),
+        *(daemon.id for daemon in local.daemons if daemon.role == "primary"),
+        *(guest.uuid for guest in local.blocked),
+        *(record.uuid for record in local.records),
+    }
+    for uuid in sorted(uuids - {guest.uuid for guest in managed}):
+        guest = _LocalGuest(uuid, local)
+        if summary := guest.summary():
+            (former if guest.is_former(left.get(uuid)) else guests).append(summary)
+    return guests, former
+
+
+def _problems(local: LocalFacts, cluster: ClusterSummary | None) -> Iterator[Problem]:
+    yield from (daemon.error for daemon in local.daemons if daemon.error and daemon.role == "secondary")
+    if cluster:
+        yield from cluster.problems
+    elif not local.daemons:
+        hint = "Start `checkpointd secondary` or `checkpointd primary GUEST`, or pass their --run-dir."
+        yield Problem("no-daemon", "No daemon is running on this host.", hint)
+
+
+def _peers(guests: Sequence[GuestSummary], members: Sequence[HostSummary]) -> Iterator[HostSummary]:
+    """Yield the other hosts of the pairs. One without a connection may still be running, so it is never shown down."""
+    connected: dict[str, bool] = {}
+    for guest in guests:
+        for role in guest.roles if guest.arbiter is ArbiterKind.PAIR and guest.state is not GuestState.STOPPED else ():
+            if role.peer and role.peer in (guest.host, guest.standby):
+                connected[role.peer] = connected.get(role.peer) or (role.peer_connected and not role.inactive)
+    for address in sorted(connected.keys() - {host.name for host in members}):
+        yield replace(_pair_host(address, guests, up=connected[address] or None), address=address)
+
+
+def _pair_host(name: str, guests: Sequence[GuestSummary], *, up: bool | None) -> HostSummary:
+    owned, replicas = sum(each.host == name for each in guests), sum(each.standby == name for each in guests)
+    return HostSummary(name=name, up=up, guests=owned, replicas=replicas)
+
+
+class _LocalGuest:
+    """One guest, as the daemons and records of this host describe it. On loopback, both roles are here."""
+
+    def __init__(self, uuid: str, local: LocalFacts) -> None:
+        self._uuid, self._local = uuid, local
+        # Several secondaries may report the guest: the one with a replica comes first, then the one that has run it.
+        statuses = sorted(
+            (each for each in daemons.guests_of(local.daemons) if each.uuid == uuid),
+            key=lambda each: (each.inactive, each.state is SecondaryState.ACTIVE),
+        )
+        self._primary = next((each for each in statuses if isinstance(each, PrimaryStatus)), None)
+        self._secondary = next((each for each in statuses if isinstance(each, ReplicaStatus)), None)
+        self._primary_error = next((daemon.error for daemon in local.daemons if daemon.id == uuid), None)
+        self._blocked = next((each for each in local.blocked if each.uuid == uuid), None)
+        self._records = [record for record in local.records if record.uuid == uuid]
+        self._term = max([0, *(each.term for each in statuses), *(record.term for record in self._records)])
+        self._is_served = any(not each.inactive for each in statuses)
+        self.split_brain = next((record.conflict for record in self._records if record.conflict), None)
+
+    def summary(self) -> GuestSummary | None:
+        """Summarize the guest as one of a pair. None: it has only a record, which needs no attention."""
+        if not (verdicts := list(self._verdicts())):
+            return None
+        state, detail = worst(verdicts)
+        running = self._primary or self._blocked or self._secondary
+        names = [running.domain if running else None, *(record.name for record in self._records)]
+        host, standby = self._hosts()
+        return GuestSummary(
+            name=next(filter(None, names), self._uuid),
+            uuid=self._uuid,
+            domid=running.domid if running else None,
+            arbiter=ArbiterKind.PAIR,
+            state=state,
+            detail=detail,
+            split_brain=self.split_brain,
+            start_refusal=self._start_refusal(),
+            host=host,
+            standby=standby,
+            term=self._term,
+            cause=next((each.cause for each in self._records if each.term == self._term and each.is_owner), None),
+            lag_ns=lag_ns(state, self._primary, self._replica),
+            primary=self._primary,
+            replica=self._secondary,
+        )
+
+    def is_former(self, left_in_term: int | None) -> bool:
+        """Return whether its protection was ended by request. `left_in_term`: when it has left the cluster, if ever."""
+        if self._has_primary or self._replica or self.split_brain:
+            return False
+        if left_in_term is not None and self._term <= left_in_term:
+            return True
+        last = self._secondary
+        if last is None or self._start_refusal() or self._local.now - last.since <= ENDED_LISTED_FOR:
+            return False
+        return last.state is SecondaryState.ENDED or (last.reason is not None and last.reason.code in _ENDED_BY_REQUEST)
+
+    @property
+    def _has_primary(self) -> bool:
+        """Whether a primary runs or hangs here, or has exited and left the output blocked."""
+        return bool(self._primary or self._primary_error or self._blocked)
+
+    @property
+    def _replica(self) -> ReplicaStatus | None:
+        """The secondary's status, unless it only describes an earlier session or failover."""
+        status = self._secondary
+        return None if status is None or status.inactive or status.state is SecondaryState.ACTIVE else status
+
+    def _verdicts(self) -> Iterator[Verdict]:
+        if self._primary_error:
+            yield GuestState.UNKNOWN, self._primary_error
+        elif self._blocked:
+            yield GuestState.BLOCKED, self._blocked.problem
+        if primary := self._primary:
+            yield _with_advice(primary)
+            if primary.verdict[0] is GuestState.PROTECTED and not (primary.standby_ready or self._replica):
+                message = f"Replication continues, but {primary.peer} has not confirmed that it could fail over."
+                yield GuestState.UNPROTECTED, Problem("standby-not-ready", message, "Run `checkpointd status` there.")
+        if secondary := self._replica if self._has_primary else self._secondary:
+            yield _with_advice(secondary)
+        elif not self._has_primary and (problem := self.split_brain or self._start_refusal()):
+            yield GuestState.UNKNOWN, problem
+
+    def _hosts(self) -> tuple[str, str | None]:
+        """Return the names of the owner and the standby."""
+        here, secondary = self._local.name, self._secondary
+        standby = here if self._replica else self._primary.peer if self._primary else None
+        if self._has_primary or (secondary and secondary.state in (SecondaryState.ACTIVE, SecondaryState.ENDED)):
+            return here, standby
+        return secondary.peer if secondary and secondary.peer else "unknown", standby
+
+    def _start_refusal(self) -> Problem | None:
+        """Return why the start gate would refuse the guest's volumes here, unless a daemon has the guest."""
+        stored = (record for record in self._records if record.volumes and record.arbiter is ArbiterKind.PAIR)
+        refusals = (start_rules.may_start(record, start_rules.StartAttempt(""), None) for record in stored)
+        return None if self._is_served or self.split_brain else next(filter(None, refusals), None)
+
+
+def _with_advice(role: GuestStatus) -> Verdict:
+    """Return the role's verdict, with the runbook's section on its state. Those sections are written for a pair."""
+    state, problem = role.verdict
+    if problem is None:
+        return state, None
+    advice = runbook.advice(role.state)
+    if state is GuestState.BLOCKED and not advice:  # the role's state alone is a routine one
+        advice = f" See `checkpointd runbook {problem.code}`."
+    return state, replace(problem, hint=(problem.hint + advice).lstrip())
