@@ -79,7 +79,7 @@ def query(entry: registry.DaemonEntry) -> DaemonStatus:
         secondary = codec.decode(SecondaryStatus, reply, lenient=True)
         return replace(daemon, unsafe=secondary.unsafe, domains=secondary.domains)
     except CheckpointdError as error:
-        return replace(daemon, error=Problem("daemon-unreachable", str(error)))
+        return replace(daemon, error=Problem("daemon-unresponsive", str(error)))
     except (codec.CodecError, AttributeError, TypeError) as error:
         message = f"The {entry.role} (pid {entry.pid}) returned an invalid status: {error}."
         return replace(daemon, error=Problem("invalid-status", message, "Restart it if it runs another version."))

@@ -26,7 +26,7 @@ from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, C
 from checkpointd.util.closing import Closing
 from checkpointd.util.codec import one_line, serializable
 from checkpointd.util.errors import ClusterError, UsageError
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 CLIENT_PORT: Final = 2379
 TIMEOUT: Final = 1.0  # s per member; a request takes tens of milliseconds, and a failover may be waiting for it
@@ -36,13 +36,13 @@ _CONNECTIONS: Final = 32  # kept open per member, for concurrent compare-and-swa
 _OUT_OF_RANGE: Final = 11  # the gRPC status of a read at a compacted or future revision
 
 UNREACHABLE: Final = "etcd-unreachable"
-NO_QUORUM: Final = "etcd-no-quorum"
+NO_QUORUM: Final = "no-quorum"
 CERTIFICATE: Final = "etcd-certificate"
 REFUSED: Final = "etcd-refused"
 RESTORED: Final = "etcd-restored"
 
 # The summary and the hint of each code. If the members fail in different ways, the first code here is reported.
-_EXPLANATIONS: Final = {
+_EXPLANATIONS: Final[dict[ProblemCode, tuple[str, str]]] = {
     NO_QUORUM: ("etcd has no quorum", "Start the other members (`systemctl start etcd`), or repair their network."),
     CERTIFICATE: (
         "The TLS connection to etcd failed",
@@ -203,7 +203,7 @@ class MemberHealth:
 class _MemberError(Exception):
     """One member has failed a request."""
 
-    def __init__(self, code: str, detail: str, *, slow: bool = False) -> None:
+    def __init__(self, code: ProblemCode, detail: str, *, slow: bool = False) -> None:
         super().__init__(detail)
         self.code = code
         self.slow = slow  # it has accepted the connection, and has not replied in time

@@ -18,7 +18,7 @@ from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus,
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 # The states of a replica with which the standby can still take the guest over.
 _TAKING_OVER: Final = (ReplicaState.PEER_LOST, ReplicaState.CLAIMING, ReplicaState.CLAIMED, ReplicaState.PROMOTING)
@@ -317,7 +317,7 @@ class _GuestView:
             return GuestState.BLOCKED, Problem(defect.code, f"{self._standby_name}: {defect.message}", hint)
         return self._pending("failing-over", message)
 
-    def _pending(self, code: str, message: str) -> Verdict:
+    def _pending(self, code: ProblemCode, message: str) -> Verdict:
         """Return the verdict for a guest that serves no client until a compare-and-swap has succeeded."""
         if obstacle := self._obstacle(message):
             return GuestState.BLOCKED, obstacle

@@ -2,6 +2,7 @@
 
 Each section lists them in its first paragraph, which has no other text in backticks:
 Symptoms: state `fencing`, `failed`; code `fence-failed`; alert `CheckpointdFenceFailed`; exit code 13, 14.
+`deploy/docs` writes the problem codes there, from util/problem_codes.py.
 """
 
 from __future__ import annotations

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, cast
 
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, and why it is in that state
 
@@ -252,7 +252,7 @@ def unsafe_settings(flags: Iterable[str]) -> tuple[Problem, ...]:
     return (
         *(
             Problem(
-                flag.removeprefix("--"),
+                cast(ProblemCode, flag.removeprefix("--")),  # test_runbook.py checks these
                 f"{flag} is enabled.",
                 "This disables a safety guarantee. Remove the option unless you accept that risk.",
             )

@@ -9,7 +9,6 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Final
 
 from checkpointd.devices.block.tracking.write_evidence import Integrity
@@ -19,25 +18,25 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 
-class RefusalCode(StrEnum):
+class RefusalCode:
     """The Problem codes of refusals. They are stable: the peer receives them, and `status --json` shows them."""
 
-    NOT_OWNER = "not-owner"  # the peer has the current disks
-    RESTORED = "restored"  # the record may be out of date
-    VOLUME_CHANGED = "volume-changed"  # a volume was replaced or overwritten
-    VOLUME_UNVERIFIED = "volume-unverified"  # a volume's change log is missing or damaged
-    MIGRATION = "migration"  # a live migration would leave the disks behind
-    PEER_UNREACHABLE = "peer-unreachable"  # the peer may have failed over
-    PEER_UNVERIFIED = "peer-unverified"  # the peer's record is an ancestor, but the volumes cannot be compared
-    PEER_UNKNOWN = "peer-unknown"  # the peer has lost its record, so it may have run the guest
-    NOT_COMPARED = "not-compared"  # the peer needs checksums of the volumes here
-    REPLICA = "replica"  # a replica of the guest's memory exists, and may be started
-    RUNNING = "running"  # the guest runs on the peer
-    STALE = "stale"  # the peer's disks descend from these
-    SPLIT_BRAIN = "split-brain"  # neither copy descends from the other
-    NOT_ASSIGNED = "not-assigned"  # the administrator of this host has not given the volume to the guest
-    NO_PERMIT = "no-permit"  # the cluster has not confirmed since this host's boot that it owns the guest
-    LATER_TERM = "later-term"  # the standby has adopted a record that this host has not
+    NOT_OWNER: Final = "not-owner"  # the peer has the current disks
+    RESTORED: Final = "restored"  # the record may be out of date
+    VOLUME_CHANGED: Final = "volume-changed"  # a volume was replaced or overwritten
+    VOLUME_UNVERIFIED: Final = "volume-unverified"  # a volume's change log is missing or damaged
+    MIGRATION: Final = "migration"  # a live migration would leave the disks behind
+    PEER_UNREACHABLE: Final = "peer-unreachable"  # the peer may have failed over
+    PEER_UNVERIFIED: Final = "peer-unverified"  # the peer's record is an ancestor, but the volumes cannot be compared
+    PEER_UNKNOWN: Final = "peer-unknown"  # the peer has lost its record, so it may have run the guest
+    NOT_COMPARED: Final = "not-compared"  # the peer needs checksums of the volumes here
+    REPLICA: Final = "replica"  # a replica of the guest's memory exists, and may be started
+    RUNNING: Final = "running"  # the guest runs on the peer
+    STALE: Final = "stale"  # the peer's disks descend from these
+    SPLIT_BRAIN: Final = "split-brain"  # neither copy descends from the other
+    NOT_ASSIGNED: Final = "not-assigned"  # the administrator of this host has not given the volume to the guest
+    NO_PERMIT: Final = "no-permit"  # the cluster has not confirmed since this host's boot that it owns the guest
+    LATER_TERM: Final = "later-term"  # the standby has adopted a record that this host has not
 
 
 # Replies that are no evidence for or against a start. This host's own record then has to rule a failover out.

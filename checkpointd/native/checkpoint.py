@@ -89,7 +89,7 @@ class CaptureResult:
             return None
         if status == TOO_MANY:
             return Problem(
-                "checkpoint-buffer-full",
+                "checkpoint-buffer-overflow",
                 f"{self.dirty} dirty pages do not fit the checkpoint buffer.",
                 "If this recurs, increase --checkpoint-buffer.",
             )
@@ -114,7 +114,7 @@ class CaptureResult:
                 "Give the guest fewer emulated devices.",
             )
         return Problem(
-            f"{self.step}-failed",
+            "capture-failed",
             f"Checkpoint step {self.step} failed: {os.strerror(-status)}.",
             "If this recurs, check the kernel log and `xl dmesg`.",
         )

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Final
 
 from checkpointd.util.errors import CheckpointdError, HypervisorError, problem_of
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 MIB: Final = 1 << 20
 
@@ -26,7 +26,7 @@ class CheckResult:
 
     name: str
     verdict: Verdict
-    code: str
+    code: ProblemCode
     message: str
     hint: str = ""
     exit_code: int = 0  # of a refusal: the code with which `primary` would exit
@@ -36,16 +36,16 @@ def ok(name: str, message: str, hint: str = "") -> CheckResult:
     return CheckResult(name, Verdict.OK, "ok", message, hint)
 
 
-def warning(name: str, code: str, message: str, hint: str) -> CheckResult:
+def warning(name: str, code: ProblemCode, message: str, hint: str) -> CheckResult:
     return CheckResult(name, Verdict.WARNING, code, message, hint)
 
 
-def unknown(name: str, code: str, message: str, hint: str) -> CheckResult:
+def unknown(name: str, code: ProblemCode, message: str, hint: str) -> CheckResult:
     return CheckResult(name, Verdict.UNKNOWN, code, message, hint)
 
 
 def refused(
-    name: str, code: str, message: str, hint: str, error: type[CheckpointdError] = HypervisorError
+    name: str, code: ProblemCode, message: str, hint: str, error: type[CheckpointdError] = HypervisorError
 ) -> CheckResult:
     """Return a refusal. `error` is what `checkpointd primary` would raise, and determines the exit code."""
     return CheckResult(name, Verdict.REFUSED, code, message, hint, error.exit_code)

@@ -7,10 +7,9 @@ signal n. A test keeps them unique.
 
 from __future__ import annotations
 
-import re
 from typing import ClassVar, Final
 
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 # The remedy for a native library that is missing or of another release.
 REINSTALL_HINT: Final = "Reinstall checkpointd (docs/guide/install.md). In a development checkout, run deploy/setup."
@@ -20,54 +19,63 @@ class CheckpointdError(Exception):
     """The command failed or ended degraded; see the message."""
 
     exit_code: ClassVar[int] = 1
+    problem_code: ClassVar[ProblemCode] = "command-failed"  # see problem_of()
 
 
 class UsageError(CheckpointdError):
     """The arguments or the configuration are invalid; the message lists all errors."""
 
     exit_code = 2
+    problem_code = "usage-error"
 
 
 class HypervisorError(CheckpointdError):
     """The hypervisor is missing or unsupported, or a call to it failed."""
 
     exit_code = 3
+    problem_code: ClassVar[ProblemCode] = "hypervisor-error"
 
 
 class NoSuchDomainError(HypervisorError):
     """No domain with that name, domid or UUID exists on this host."""
 
     exit_code = 4
+    problem_code = "no-such-domain"
 
 
 class DomainBusyError(HypervisorError):
     """Another engine protects this domain."""
 
     exit_code = 5
+    problem_code = "engine-attached"
 
 
 class HostLostError(HypervisorError):
     """The process or machine that runs the guest is gone."""
 
     exit_code = 6
+    problem_code = "host-lost"
 
 
 class KeyFileError(CheckpointdError):
     """A key is missing, malformed, or accessible to other users."""
 
     exit_code = 7
+    problem_code = "key-file-error"
 
 
 class WireError(CheckpointdError):
     """The peer is unreachable, or violated the protocol."""
 
     exit_code = 8
+    problem_code = "wire-error"
 
 
 class RefusedError(CheckpointdError):
     """The secondary refused the guest: it has failed over, or another primary protects it."""
 
     exit_code = 9
+    problem_code = "refused"
 
 
 class StreamError(CheckpointdError):
@@ -82,18 +90,21 @@ class NativeError(CheckpointdError):
     """
 
     exit_code = 11
+    problem_code = "native-error"
 
 
 class StateError(CheckpointdError):
     """State on stable storage cannot be read or written."""
 
     exit_code = 12
+    problem_code = "state-error"
 
 
 class FenceError(CheckpointdError):
     """The peer could not be fenced, so there was no failover."""
 
     exit_code = 13
+    problem_code = "fence-failed"
 
 
 class ProtectionLostError(CheckpointdError):
@@ -106,6 +117,7 @@ class UnsupportedGuestError(HypervisorError):
     """The guest's type, devices or configuration are not supported."""
 
     exit_code = 15
+    problem_code = "unsupported-settings"
 
 
 class DirtyLogLostError(HypervisorError):
@@ -118,18 +130,21 @@ class DaemonError(CheckpointdError):
     """A local daemon does not respond, or this user may not access it."""
 
     exit_code = 17
+    problem_code = "daemon-error"
 
 
 class VolumeError(CheckpointdError):
     """A volume cannot be used: it is missing, in use, or belongs to another guest."""
 
     exit_code = 18
+    problem_code = "volume-error"
 
 
 class VolumeSizeError(HypervisorError):
     """A volume of the secondary is smaller than the guest's disk. The primary retries until it has been grown."""
 
     exit_code = 21
+    problem_code = "disks-unusable"
 
     @classmethod
     def of(cls, path: str, size: int, disk: str, needed: int) -> VolumeSizeError:
@@ -144,18 +159,21 @@ class OwnershipError(CheckpointdError):
     """The guest may not run on this host: another host may have newer data, or may start it."""
 
     exit_code = 19
+    problem_code = "ownership-error"
 
 
 class SplitBrainError(CheckpointdError):
     """Both hosts have data of the guest that the other does not have. Nothing was overwritten."""
 
     exit_code = 20
+    problem_code = "split-brain"
 
 
 class ClusterError(CheckpointdError):
     """etcd or another host of the cluster is unreachable, or has refused the request."""
 
     exit_code = 22
+    problem_code = "cluster-error"
 
 
 class EngineStalledError(CheckpointdError):
@@ -165,5 +183,5 @@ class EngineStalledError(CheckpointdError):
 
 
 def problem_of(error: CheckpointdError) -> Problem:
-    """Return an error as a Problem. Its code is the error's class: "key-file-error"."""
-    return Problem(re.sub(r"(?<=.)(?=[A-Z])", "-", type(error).__name__).lower(), str(error))
+    """Return an error as a Problem, with the code of its class."""
+    return Problem(error.problem_code, str(error))

@@ -5,6 +5,12 @@ from __future__ import annotations
 import re
 import shlex
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from checkpointd.util.problem_codes import ProblemCode as ProblemCode
+else:
+    ProblemCode = str  # the codec accepts any code, because a peer or a state file of another release has others
 
 _PLACEHOLDER = re.compile(r"(`checkpointd [a-z ]+ )GUEST\b")
 
@@ -13,7 +19,7 @@ _PLACEHOLDER = re.compile(r"(`checkpointd [a-z ]+ )GUEST\b")
 class Problem:
     """A reason or a fault. Code compares `code` and never the texts. "No problem" is None."""
 
-    code: str  # stable, in kebab case, such as "peer-unreachable"
+    code: ProblemCode  # stable, in kebab case, such as "peer-unreachable"
     message: str  # complete sentences: what happened, and its consequence
     hint: str = ""  # complete sentences: what to do, with the command; "": no action is needed
 

@@ -539,7 +539,7 @@ class CheckReply:
 class StartReply:
     """The reply to a StartRequest."""
 
-    objection: _Problem | None = None  # its code is a value of ha.arbiter.RefusalCode
+    objection: _Problem | None = None  # its code is one of ha.start_rules.RefusalCode
     extents: _Extents = field(default_factory=dict)  # if not empty, repeat the request with their content
 
 

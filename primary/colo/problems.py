@@ -14,7 +14,7 @@ NO_OUTPUT = Problem(
     "Use --mode remus.",
 )
 VM_LOST = Problem(
-    "colo-vm-lost",
+    "secondary-vm-lost",
     "The secondary VM has ended after an output ack. Until the next checkpoint is acknowledged, a failover "
     "boots the guest from its disks. A guest without disks needs `checkpointd failover GUEST --force`.",
     "If this persists, check the replication link.",
@@ -23,7 +23,7 @@ VM_LOST = Problem(
 
 def vm_failed(cause: Problem | None) -> Problem:
     hint = (cause and cause.hint) or "Check the secondary's log."
-    return Problem("colo-vm-failed", cause.message if cause else "The secondary VM has failed.", hint)
+    return Problem("secondary-vm-failed", cause.message if cause else "The secondary VM has failed.", hint)
 
 
 def mirror_failed(error: str) -> Problem:

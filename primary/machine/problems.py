@@ -11,7 +11,7 @@ from checkpointd.daemon.history import utc
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine.states import INTERRUPTED
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.io_stall import Stall
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 OUTPUT_BLOCKED_NS = 3_000_000_000
 
 
-def _caused(code: str, what: str, cause: str, consequence: str = "", hint: str = "") -> Problem:
+def _caused(code: ProblemCode, what: str, cause: str, consequence: str = "", hint: str = "") -> Problem:
     """Build "what: cause. consequence" from a cause that comes from another component."""
     return Problem(code, f"{what}: {cause.rstrip('.')}. {consequence}".rstrip(), hint)
 
@@ -493,7 +493,7 @@ def readiness(
     if state is PrimaryState.HANDED_OVER:
         return reason
     if state is not PrimaryState.PROTECTED:
-        problem = combined(Problem(reason.code if reason else state.value, f"Not protected ({state})."), reason)
+        problem = combined(Problem(reason.code if reason else "not-protected", f"Not protected ({state})."), reason)
         if not reachable and state is PrimaryState.SYNCING:  # a full sync has a longer timeout
             problem = combined(problem, PEER_UNREACHABLE)
     # The ack that began the state `protected` has released output, so only the delay since then counts.

@@ -40,7 +40,7 @@ def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
     if reply.starts_at_boot:
         yield warning(
             "peer autostart",
-            "peer-autostart",
+            "autostart",
             "The other host starts this guest at boot, so the guest could run on both hosts.",
             "On that host, remove its link in /etc/xen/auto or /etc/libvirt/libxl/autostart, and its image in "
             "/var/lib/xen/save.",
@@ -86,12 +86,12 @@ def _fence(reply: CheckReply) -> CheckResult:
         case FenceStatus.READY:
             return ok("fence", detail)
         case FenceStatus.DISABLED:
-            return warning("fence", "fencing-disabled", detail, "Configure a fence on the secondary.")
+            return warning("fence", "unsafe-no-fencing", detail, "Configure a fence on the secondary.")
         case FenceStatus.UNTESTED:
             return unknown("fence", "fence-untested", detail, "Set --fence-check on the secondary.")
         case FenceStatus.FAILING:
             hint = "Fix this on the other host. Until then, the secondary cannot fail over."
-            return refused("fence", "fence-failing", detail, hint, FenceError)
+            return refused("fence", "fence-check-failed", detail, hint, FenceError)
         case FenceStatus.UNAVAILABLE:
             return refused(
                 "fence",

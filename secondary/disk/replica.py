@@ -223,7 +223,7 @@ class GuestDisks:
         for name, found in moved.items():
             how = "removed" if found is None else "replaced"
             problem = Problem(
-                f"volume-{how}",
+                "volume-removed" if found is None else "volume-replaced",
                 f"{name} was {how} while the secondary used it.",
                 "Put the original volume back, or run `checkpointd discard` on the secondary to resync it.",
             )

@@ -10,7 +10,7 @@ from typing import NoReturn
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, HypervisorError, OwnershipError, StateError
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ def refuse_managed(info: DomainInfo) -> NoReturn:
     )
 
 
-def refusal_code(error: CheckpointdError) -> str:
+def refusal_code(error: CheckpointdError) -> ProblemCode:
     """Return the code of the REFUSED message for this error (docs/reference/wire-protocol.md)."""
     match error:
         case NotReadyError():

@@ -52,7 +52,7 @@ from checkpointd.util.errors import (
     UnsupportedGuestError,
     VolumeSizeError,
 )
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.messages import ContentRequest, Hello
 
@@ -159,7 +159,7 @@ class ReplicaWorker:
             if extents := self._overwrite_check.begin(hello, address, self.disks, content):
                 return ContentRequest(extents)
         except (CheckpointdError, OSError) as error:
-            code = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
+            code: ProblemCode = RefusalCode.SPLIT_BRAIN if isinstance(error, SplitBrainError) else "disks"
             return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         try:
             self._restorer.start_context_check(hello.info, hello.static_records)  # now, to overlap the pre-copy

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 if TYPE_CHECKING:
     from checkpointd.ha.fencing.base import FenceResult, HostProbe
@@ -118,7 +118,7 @@ class DisksUnusable(SessionEvent):
 
     text: str
     temporary: bool = False  # a volume hangs or is too small, so the primary retries instead of exiting
-    code: str = "disks"  # of the REFUSED message
+    code: ProblemCode = "disks"  # of the REFUSED message
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,7 +359,7 @@ class SendHelloAck:
 @dataclass(frozen=True, slots=True)
 class SendRefused:
     session: int
-    code: str
+    code: ProblemCode
     text: str
 
 

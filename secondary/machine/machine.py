@@ -55,7 +55,7 @@ from checkpointd.secondary.machine.states import (
     MachineState,
 )
 from checkpointd.util import failpoints
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 # ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
 # and waits for 2 s before it creates the new one.
@@ -448,7 +448,7 @@ class SecondaryMachine(MachineState):
         unanswered = self.session.delayed_replies is not None  # the HELLO of a guest without disks has its reply
         self._end_session(event.session, problems.context_rejected(event.text), "hypervisor", ack_hello=unanswered)
 
-    def _end_session(self, session: int, reason: Problem, code: str, *, ack_hello: bool) -> None:
+    def _end_session(self, session: int, reason: Problem, code: ProblemCode, *, ack_hello: bool) -> None:
         """Refuse the session. `ack_hello`: first report that there is no replica, so that output is unblocked."""
         self.session.delayed_replies = None
         self._emit(ev.Alarm(reason))

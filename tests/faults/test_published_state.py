@@ -21,7 +21,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from tests.support.rigs.pair import MS, Pair
 
-FAULT = Problem("planted", "A planted fault.")
+FAULT = Problem("internal-error", "A planted fault.")
 
 
 @dataclass(frozen=True)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from checkpointd.util.problem import Problem
 
 
-def problem_text(problem: Mapping[str, str] | None) -> str:
+def problem_text(problem: Mapping[str, Any] | None) -> str:
     """Return the message and the hint of a problem object, or "" for null."""
     return str(Problem(**problem)) if problem else ""

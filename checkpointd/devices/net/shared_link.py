@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from checkpointd.util.netlink import NLM_F_DUMP, Attributes, NetlinkSocket, attribute, read_attributes
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 _RTM_GETLINK, _RTM_GETROUTE = 18, 26
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_LINK, _IFLA_QDISC, _IFLA_MASTER = 1, 3, 5, 6, 10
@@ -56,7 +56,7 @@ def check(peer: str) -> Problem | None:
         )
 
 
-def _problem(code: str, cause: str) -> Problem:
+def _problem(code: ProblemCode, cause: str) -> Problem:
     return Problem(
         code,
         f"{cause} A guest that floods this link can get the primary's host fenced.",

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.ha.fencing.program import Outcome, run_program
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 STATUS_ON: Final = 0
 STATUS_OFF: Final = 2
@@ -37,7 +37,7 @@ _USAGE_HINT: Final = "Please use '-h' for usage"  # follows the actual error
 class FenceAgentError(Exception):
     """An agent cannot be used, or an action has failed."""
 
-    def __init__(self, code: str, message: str, hint: str) -> None:
+    def __init__(self, code: ProblemCode, message: str, hint: str) -> None:
         super().__init__(message)
         self.problem = Problem(code, f"{message}.", hint)
 

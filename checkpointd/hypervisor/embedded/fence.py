@@ -8,7 +8,7 @@ import signal
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.hypervisor.base import HostIdentity
@@ -20,7 +20,7 @@ from checkpointd.util.proc import boot_id, open_pidfd, proc_shows_own_namespace
 
 FIRST_REPLY_TIMEOUT = 1.0  # s; a host replies within a millisecond, unless it is stopped
 # After a reboot the guest moves to the directory of the next free domid, and another host may claim the old one.
-SOCKET_REUSED = "control-socket-reused"
+SOCKET_REUSED: Final = "control-socket-reused"
 
 
 class EmbeddedFence(Fence):

@@ -127,7 +127,7 @@ def test_frozen_member_is_skipped_and_lost_quorum_is_named(tmp_path: Path) -> No
         assert client._first != 0
         until(lambda: [each.healthy for each in client.health(pinned)] == [False, True, True], "two healthy members")
         cluster.kill(1)
-        until(lambda: getattr(problem_of(client), "code", "") == "etcd-no-quorum", "the loss of the quorum")
+        until(lambda: getattr(problem_of(client), "code", "") == "no-quorum", "the loss of the quorum")
         until(lambda: not any(each.healthy for each in client.health(pinned)), "the loss of the leader")
         cluster.close()
         assert getattr(problem_of(client), "code", "") == "etcd-unreachable"

@@ -28,7 +28,7 @@ WEB, DB = example_guest(1, A, B), example_guest(2, A, B)
 UUID, DB_UUID = WEB.spec.info.uuid, DB.spec.info.uuid
 ALONE = WEB.record.next(A.id, None, Cause.STANDBY)
 FAILED_OVER = WEB.record.next(B.id, None, Cause.FAILOVER)
-REASON = Problem("test", "Frozen by a test.")
+REASON = Problem("rebuild-incomplete", "Frozen by a test.")
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +103,7 @@ def test_cas_from_same_owner_in_earlier_term_loses(alpha: ClusterStore) -> None:
 
 def test_frozen_cluster_refuses_record_changes_and_new_guests(alpha: ClusterStore) -> None:
     alpha.freeze(REASON)
-    alpha.freeze(Problem("later", "A later reason."))
+    alpha.freeze(Problem("rebuild-conflict", "A later reason."))
     with pytest.raises(EtcdError, match=REASON.message):
         alpha.compare_and_swap(UUID, WEB.record, ALONE)
     new = example_guest(3, A)

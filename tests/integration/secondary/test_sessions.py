@@ -459,7 +459,7 @@ def test_restorer_problem_is_not_ready_but_acks_continue(lab: SecondaryLab, monk
     lab.secondary.wait_state(SecondaryState.STANDBY)
     until(lambda: lab.secondary.service.not_ready() == [], "that it is ready")
     worker = lab.secondary.service._guests.drivers[INFO.uuid]._worker
-    monkeypatch.setattr(worker, "problem", lambda: Problem("warm-failed", "xl has taken in no epoch in 2 tries"))
+    monkeypatch.setattr(worker, "problem", lambda: Problem("restore-failing", "xl has taken in no epoch in 2 tries"))
     lab.secondary.settle()
     assert lab.secondary.service.not_ready() == [f"g ({INFO.uuid}): standby: xl has taken in no epoch in 2 tries"]
     engine.protect(2)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import sys
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 
+from checkpointd.daemon import runbook
+from checkpointd.util.problem_codes import CODES_BY_SECTION
 from tests.support import ROOT
 
 
@@ -19,9 +23,25 @@ def from_reference(what: str) -> Callable[[], str]:
     return make
 
 
+def runbook_with_codes() -> str:
+    """Return the runbook, with the catalogue's codes among the symptoms of each section."""
+    text = runbook.FILE.read_text(encoding="utf-8")
+    for title, section in runbook.sections().items():
+        paragraph = section[section.index("Symptoms: ") :].partition("\n\n")[0]
+        old = " ".join(paragraph.split())
+        codes = ", ".join(f"`{code}`" for code in CODES_BY_SECTION.get(title, ()))
+        new, found = re.subn(r"code `[^`]+`(, `[^`]+`)*", f"code {codes}" if codes else "", old)
+        if codes and not found:
+            new = old.replace("Symptoms: ", f"Symptoms: code {codes}; ")
+        if new != old:
+            text = text.replace(section, section.replace(paragraph, textwrap.fill(new, 100, break_on_hyphens=False)))
+    return text
+
+
 GENERATORS: dict[str, Callable[[], str]] = {
     "docs/reference/commands.md": from_reference("page"),
     "deploy/checkpointd.toml": from_reference("example"),
+    "docs/reference/runbook.md": runbook_with_codes,
 }
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tests.support.simulation.cluster import ClusterHost
 
 POLL = 2.0  # s; also the timeout of a request
-TIMEOUT = Problem("timeout", "The request has timed out.")
+TIMEOUT = Problem("cluster-error", "The request has timed out.")
 
 
 class Agent(Process):
@@ -81,7 +81,7 @@ class Agent(Process):
         try:
             problem = self.host.execute(action)
         except (OwnershipError, StateError) as error:
-            problem = Problem("ownership", str(error))
+            problem = Problem("ownership-error", str(error))
         self._await_switchover(action, lambda: self._completed(action, problem))
 
     def _await_switchover(self, action: a.Action, then: Callable[[], object]) -> None:

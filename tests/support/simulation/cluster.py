@@ -278,7 +278,11 @@ class ClusterHost(Host):
                 self.destroy_domain()
                 self._end = None
             case a.BootGuest():
-                return None if not self.start_fails and self.create_domain() else Problem("boot", "It has failed.")
+                return (
+                    None
+                    if not self.start_fails and self.create_domain()
+                    else Problem("hypervisor-error", "It has failed.")
+                )
             case a.Claim() | a.Promote() | a.CancelPromotion() | a.DropReplica():
                 if isinstance(action, a.Promote):
                     self._forget_end(action.record)

@@ -180,7 +180,7 @@ class Host(ABC):
         if refusal is None and start_rules.must_query_peer(record, start):
             refusal = start_rules.may_start(record, start, self._query_peer())
         if refusal is None and self.secondary and self.secondary.has_volume_open:
-            return Problem("volume-in-use", "The secondary has the volume open.")
+            return Problem("volume-error", "The secondary has the volume open.")
         return refusal
 
     def _query_peer(self) -> Problem | None:

@@ -28,7 +28,7 @@ from checkpointd.util.errors import (
     UsageError,
     VolumeError,
 )
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
 
 SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"
@@ -103,7 +103,7 @@ def test_standalone_guest_with_a_primary_is_refused(host: OwnedHost, hypervisor:
 
 @pytest.mark.parametrize("reason", [RefusalCode.RUNNING, RefusalCode.REPLICA])
 def test_standalone_peer_runs_or_may_run_the_guest_changes_nothing(
-    host: OwnedHost, peer: Mock, reason: RefusalCode
+    host: OwnedHost, peer: Mock, reason: ProblemCode
 ) -> None:
     host.protect()
     before, peer.return_value = host.record, Problem(reason, "its objection")

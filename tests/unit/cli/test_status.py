@@ -219,7 +219,12 @@ def test_command_in_a_note_can_be_pasted_into_a_shell(name: str) -> None:
 
 def test_problem_affects_only_its_guest(fake: FakeDaemons, run: Run) -> None:
     failed = replace(
-        STANDBY, uuid=OTHER, domain="half", state=SecondaryState.FAILED, reason=Problem("x", "X."), not_ready=NO_FENCE
+        STANDBY,
+        uuid=OTHER,
+        domain="half",
+        state=SecondaryState.FAILED,
+        reason=Problem("internal-error", "X."),
+        not_ready=NO_FENCE,
     )
     fake.secondary(STANDBY, failed)
     code, text = run()
@@ -283,7 +288,7 @@ def test_long_names_are_shortened_in_the_middle(fake: FakeDaemons, run: Run) -> 
         domain="customer-database-frankfurt-" * 9 + "07",
         state=PrimaryState.UNPROTECTED,
         peer="2001:db8:85a3:8d3:1319:8a2e:370:7348",
-        not_ready=Problem("long", "word " * 100),
+        not_ready=Problem("internal-error", "word " * 100),
     )
     lines = run()[1].splitlines()
     assert max(map(len, lines)) <= tables.WIDTH
@@ -407,7 +412,7 @@ def test_wait_succeeds_only_if_all_are_protected(
 
 def test_wait_ends_when_the_primary_is_protected(fake: FakeDaemons, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     fake.secondary(STANDBY)
-    fake.primary(state=PrimaryState.SYNCING, not_ready=Problem("syncing", "Syncing."))
+    fake.primary(state=PrimaryState.SYNCING, not_ready=Problem("full-sync", "Syncing."))
     polls: list[float] = []
 
     def sleep(seconds: float) -> None:

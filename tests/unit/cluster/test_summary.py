@@ -54,7 +54,7 @@ RECORD = TermRecord(2, ALPHA.id, BETA.id, Cause.STANDBY)
 ALONE = RECORD.next(ALPHA.id, None, Cause.STANDBY)
 QUORUM = EtcdSummary(quorum=True, members=3)
 NO_QUORUM = EtcdSummary(quorum=False, members=3, error="No member responds.")
-FULL = Problem("no-space", "beta has no space.", "Add some.")
+FULL = Problem("out-of-space", "beta has no space.", "Add some.")
 NO_DAEMONS = LocalFacts("alpha", 0)
 RUNNING = GuestReport(domain=DomainState.RUNNING)
 
@@ -132,14 +132,14 @@ CASES: dict[str, tuple[Status, str]] = {
     "secondary's status is missing": (summary(without_status=BETA), "unknown daemon-unresponsive"),
     "first copy": (summary(engine(EngineState.SYNCING), replica(ReplicaState.SYNCING)), "syncing copying"),
     "no standby": (summary(RUNNING, record=ALONE), "unprotected awaiting-standby"),
-    "standby refuses": (summary(replace(RUNNING, problem=FULL), record=ALONE), "unprotected no-space"),
+    "standby refuses": (summary(replace(RUNNING, problem=FULL), record=ALONE), "unprotected out-of-space"),
     "switchover requested": (summary(move_to=BETA.id), "switching switching-over"),
     "handed over": (summary(engine(EngineState.HANDED_OVER)), "switching switching-over"),
     "promoting": (summary(replica(ReplicaState.PROMOTING), record=ALONE), "switching resuming"),
     "promotion has failed": (summary(replica(ReplicaState.FAILED), record=ALONE), "blocked promotion-failed"),
     "just added": (summary(GuestReport(), record=replace(ALONE, cause=Cause.PROTECT)), "unprotected awaiting-standby"),
     "booting": (summary(GuestReport(), record=ALONE), "switching booting"),
-    "boot has failed": (summary(GuestReport(problem=FULL), record=ALONE), "blocked no-space"),
+    "boot has failed": (summary(GuestReport(problem=FULL), record=ALONE), "blocked out-of-space"),
     "paused": (summary(GuestReport(domain=DomainState.PAUSED)), "blocked guest-paused"),
     "shut down": (summary(GuestReport(), desired=Desired.STOPPED), "stopped guest-stopped"),
     "shut down, host off": (summary(None, None, desired=Desired.STOPPED), "stopped guest-stopped"),
@@ -147,14 +147,17 @@ CASES: dict[str, tuple[Status, str]] = {
         summary(statuses=(ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, not_ready=CHECK_PENDING),)),
         "syncing readiness-check-pending",
     ),
-    "secondary VM is lost": (summary(statuses=(primary(not_ready=colo_problems.VM_LOST),)), "unprotected colo-vm-lost"),
+    "secondary VM is lost": (
+        summary(statuses=(primary(not_ready=colo_problems.VM_LOST),)),
+        "unprotected secondary-vm-lost",
+    ),
     "secondary VM and guest are lost": (
         summary(GuestReport(), replica(ReplicaState.CLAIMING), statuses=(VM_LOST,)),
         "blocked secondary-vm-lost",
     ),
     "failover would fail": (
         summary(statuses=(ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, not_ready=FULL),)),
-        "unprotected no-space",
+        "unprotected out-of-space",
     ),
 }
 

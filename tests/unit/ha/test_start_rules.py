@@ -29,7 +29,7 @@ from checkpointd.ha.ownership import (
 )
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import GENERATIONS_MAX
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -62,7 +62,7 @@ def may_overwrite(record: Ownership, source: Lineage, volumes: list[VolumeProbe]
     return start_rules.may_overwrite(record, volumes, compare(record, volumes, source, {}), created=created)
 
 
-STARTS: dict[str, tuple[Ownership, StartAttempt, Problem | None, RefusalCode | None]] = {
+STARTS: dict[str, tuple[Ownership, StartAttempt, Problem | None, ProblemCode | None]] = {
     "new guest": (NEW, BOOT, None, None),
     "never protected, new volume": (BOOTED, StartAttempt("d", [replace(DISK, identity="2")]), None, None),
     "protection ended, peer unreachable": (ENDED, BOOT, UNREACHABLE, None),
@@ -152,14 +152,14 @@ def test_generations_after_many_boots_fit_a_message() -> None:
     ],
 )
 def test_objection_to_a_boot_of_the_old_primary(
-    record: Ownership, expected: RefusalCode | None, *, running: bool, replica: bool
+    record: Ownership, expected: ProblemCode | None, *, running: bool, replica: bool
 ) -> None:
     disks = compare(record, [DISK], Lineage(PRIMARY.generations), {})
     assert reason(start_rules.objection(record, disks, running=running, replica=replica)) is expected
 
 
 ASSIGNED = NEW.with_volumes([replace(OWN, content=VolumeContent.UNKNOWN)])
-OVERWRITES: dict[str, tuple[Ownership, VolumeProbe, bool, RefusalCode | None]] = {
+OVERWRITES: dict[str, tuple[Ownership, VolumeProbe, bool, ProblemCode | None]] = {
     "its replica": (STANDBY, DISK, False, None),
     "not assigned": (NEW, replace(DISK, blank=True), False, RefusalCode.NOT_ASSIGNED),
     "replaced": (STANDBY, replace(DISK, identity="2", blank=True), False, RefusalCode.NOT_ASSIGNED),
@@ -397,7 +397,7 @@ def test_model_careless_operator_loses_no_acknowledged_write_without_discard(siz
 MAY_START, ANCESTRY, STANDALONE = start_rules.may_start, containment.ancestry, Ownership.standalone
 
 
-def permitting(ignored: RefusalCode) -> Callable[[Ownership, StartAttempt, Problem | None], Problem | None]:
+def permitting(ignored: ProblemCode) -> Callable[[Ownership, StartAttempt, Problem | None], Problem | None]:
     return lambda *facts: None if reason(MAY_START(*facts)) is ignored else MAY_START(*facts)
 
 
@@ -405,7 +405,7 @@ def permitting(ignored: RefusalCode) -> Callable[[Ownership, StartAttempt, Probl
     "ignored",
     [RefusalCode.NOT_OWNER, RefusalCode.REPLICA, RefusalCode.PEER_UNREACHABLE, RefusalCode.RUNNING, RefusalCode.STALE],
 )
-def test_model_gate_that_ignores_a_reason_is_detected(ignored: RefusalCode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_gate_that_ignores_a_reason_is_detected(ignored: ProblemCode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(start_rules, "may_start", permitting(ignored))
     with pytest.raises(AssertionError, match=r"it runs on another host|its disk is outdated"):
         play(2, careful=True)

@@ -22,7 +22,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.wire.keys import KeyStore
 from tests.support.processes import TIMEOUT
 from tests.support.records import failed_over
@@ -215,13 +215,13 @@ def test_protect_rebooted_guest_blocks_output_while_replica_may_exist(
 
 
 @pytest.mark.parametrize("code", ["output-bypass", "disk-not-replicated"])
-def test_protect_records_output_that_has_bypassed_the_buffer(tmp_path: Path, code: str) -> None:
+def test_protect_records_output_that_has_bypassed_the_buffer(tmp_path: Path, code: ProblemCode) -> None:
     attached(tmp_path, Problem(code, "A risk."))
     assert OwnershipStore(tmp_path).load(UUID).unbuffered == (code == "output-bypass")
 
 
 def test_protect_logs_unsafe_risks_first(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    attached(tmp_path, Problem("risk", "xvda: a writable disk is not replicated"))
+    attached(tmp_path, Problem("disk-not-replicated", "xvda: a writable disk is not replicated"))
     assert [(record.levelname, record.message) for record in caplog.records] == [
         ("WARNING", "Running with an --unsafe option: xvda: a writable disk is not replicated")
     ]

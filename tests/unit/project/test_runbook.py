@@ -1,17 +1,23 @@
-"""The runbook has a section for every state, alert and exit code, and for every problem code that needs an operator."""
+"""The runbook has a section for every state, alert, exit code and problem code."""
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
+from functools import cache
 
 import pytest
 
 from checkpointd.cli import main
 from checkpointd.daemon import runbook
+from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
-from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.util import codec
+from checkpointd.util.problem import Problem
+from checkpointd.util.problem_codes import CODES_BY_SECTION
 from deploy.runbook_html import anchor, page
 from tests.support import ROOT
 from tests.support.docs import generate
@@ -20,47 +26,60 @@ from tests.support.rigs.prometheus import DEPLOY
 SECTIONS = runbook.sections()
 ALERTS = dict(re.findall(r"- alert: (\w+)\n.*?#([\w-]+)\"", (DEPLOY / "prometheus/alerts.yml").read_text(), re.DOTALL))
 STATES = [*map(str, [*PrimaryState, *SecondaryState, *GuestState])]
-# Reasons for routine or transient states, and alarms about faults that the daemons recover from.
-NO_ACTION = {
-    *("guest-restarted", "evicted", "unknown-session", "fenced-after-end", "stop-requested", "later-term"),
-    *("peer-restarted", "peer-reconnected", "peer-timeout-raised"),
-    *("no-replica", "replica-invalidated"),
-    *("claim-won", "detached", "promotion-cancelled", "term-ended"),
-}
+CODES: set[str] = {code for codes in CODES_BY_SECTION.values() for code in codes}
 
 
 def covered() -> set[str]:
     return {name for text in SECTIONS.values() for name in runbook.names(text)}
 
 
-def product_source() -> str:
+def strings_in(node: ast.AST) -> Iterator[str]:
+    """Yield the string constants, except those that are compared or looked up, and the members of enums."""
+    match node:
+        case ast.Constant(value=str(value)):
+            yield value
+        case ast.Compare() | ast.MatchValue() | ast.Subscript() | ast.ClassDef(bases=[ast.Name(id="StrEnum")]):
+            pass
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from strings_in(child)
+
+
+@cache
+def product_strings() -> set[str]:
     paths = [path for package in ("checkpointd", "primary", "secondary") for path in (ROOT / package).rglob("*.py")]
-    return "\n".join(path.read_text(encoding="utf-8") for path in paths)
+    modules = (ast.parse(path.read_bytes()) for path in paths if path.name != "problem_codes.py")
+    return {string for module in modules for string in strings_in(module)}
 
 
 def test_every_state_alert_and_exit_code_has_section() -> None:
     assert {*STATES, *ALERTS, *(str(code) for code in main.exit_codes() if code)} - covered() == set()
 
 
-def test_every_code_of_state_machines_and_start_gate_has_section() -> None:
-    text = "".join((ROOT / role / "machine/problems.py").read_text() for role in ("primary", "secondary"))
-    codes = {*re.findall(r'(?:Problem\(|_caused\(|code=)\s*"([\w-]+)"', text), *map(str, RefusalCode)}
-    assert codes - covered() == NO_ACTION
+def test_every_code_in_catalogue_is_used() -> None:
+    """mypy checks the reverse, except for the codes that unsafe_settings() derives from the options."""
+    options = [*PrimaryOptions.__dataclass_fields__, *SecondaryOptions.__dataclass_fields__]
+    unsafe = {name.replace("_", "-") for name in options if name.startswith("unsafe_")}
+    assert unsafe <= CODES
+    assert CODES - unsafe - product_strings() == set()
 
 
-def test_every_code_of_cluster_summary_and_reconciler_has_section() -> None:
-    text = "".join((ROOT / "checkpointd/cluster" / name).read_text() for name in ("summary.py", "machine/problems.py"))
-    assert set(re.findall(r'(?:Problem|_pending)\(\s*"([\w-]+)"', text)) <= covered()
+def test_every_code_in_catalogue_is_a_symptom_of_its_section() -> None:
+    for title, codes in CODES_BY_SECTION.items():
+        assert set(codes) <= set(runbook.names(SECTIONS[title])), "run deploy/docs"
 
 
-def test_every_code_in_runbook_exists() -> None:
-    literals = set(re.findall(r'"([a-z][a-z -]*)"', product_source()))
-    literals |= {f"volume-{how}" for how in literals}  # built from a verb in secondary/disk/replica.py
-    assert {name for name in covered() if not name.isdigit()} - {*STATES, *ALERTS} - literals == set()
+def test_every_symptom_exists() -> None:
+    assert {name for name in covered() if not name.isdigit()} - {*STATES, *ALERTS, *CODES} == set()
+
+
+def test_unlisted_code_fails_the_type_check_and_is_accepted_from_a_peer() -> None:
+    problem = Problem("of-a-later-release", "Text.")  # type: ignore[arg-type] # mypy also reports an unused ignore
+    assert codec.loads(Problem, codec.dumps(problem)) == problem
 
 
 def test_every_runbook_reference_in_messages_finds_section() -> None:
-    text = product_source() + (DEPLOY / "prometheus/alerts.yml").read_text()
+    text = "\n".join(product_strings()) + (DEPLOY / "prometheus/alerts.yml").read_text()
     names = set(re.findall(r"`checkpointd runbook ([a-z][a-z -]*)`", text))
     assert names
     assert names <= covered()

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 
 def _names(*lines: str) -> frozenset[str]:
@@ -202,7 +202,7 @@ def problems(build: BuildInfo) -> list[Problem]:
 def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
     """Return each known problem, with whether it applies to this guest."""
 
-    def rule(applies: bool, code: str, message: str, hint: str) -> tuple[bool, Problem]:
+    def rule(applies: bool, code: ProblemCode, message: str, hint: str) -> tuple[bool, Problem]:
         return applies, Problem(code, message, hint)
 
     def remove(settings: str) -> str:

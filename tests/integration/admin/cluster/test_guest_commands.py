@@ -48,7 +48,7 @@ from deploy.demos.etcd import EtcdCluster
 from tests.support.rigs import etcd as rig
 
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
-NO_SPACE = Problem("no-space", "The volume group has 0 MiB free.", "Extend it.")
+NO_SPACE = Problem("out-of-space", "The volume group has 0 MiB free.", "Extend it.")
 
 
 class FakeAgent:

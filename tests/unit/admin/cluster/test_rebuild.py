@@ -111,7 +111,7 @@ def test_plan_with_intact_etcd_changes_only_overrides_and_frozen_guests() -> Non
     assert decide({A: has(A, PAIR, 6)}, found=state(PAIR), restored=False) is None
     assert decide({B: has(B, forced(B))}, found=state(PAIR), restored=False) == GuestPlan(SPEC, forced(B))
     assert decide({B: has(B, forced(B))}, found=state(forced(B)), restored=False) is None
-    frozen = replace(state(PAIR), frozen_guests={UUID: Problem("test", "Frozen.")})
+    frozen = replace(state(PAIR), frozen_guests={UUID: Problem("rebuild-incomplete", "Frozen.")})
     assert decide({A: has(A, PAIR), B: has(B, PAIR)}, found=frozen, restored=False) == GuestPlan(SPEC, PAIR)
 
 

@@ -37,7 +37,7 @@ SPEC = GuestSpec(info=DomainInfo(UUID, 1, "web", 1 << 18, 1 << 18, "embedded", H
 PAIRED = TermRecord(5, A.id, B.id, Cause.STANDBY)
 ALONE = TermRecord(5, A.id, None, Cause.STANDBY)
 WON = TermRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
-REFUSAL = Problem("no-space", "The volume group is full.")
+REFUSAL = Problem("out-of-space", "The volume group is full.")
 IDLE = HostReport(secondary_ready=True, free_memory=8 * GIB)
 
 

@@ -16,7 +16,7 @@ from checkpointd.wire.messages import SecondaryVmState as State
 MS, S = 1_000_000, 1_000_000_000
 COMPARING = ColoReport(1, State.COMPARING, base=5, rollback_ns=7 * MS)
 DIVERGED = replace(COMPARING, state=State.DIVERGED, divergence="payload")
-LOST = replace(COMPARING, state=State.FAILED, problem=Problem("crashed", "It has crashed."), lost=True)
+LOST = replace(COMPARING, state=State.FAILED, problem=Problem("secondary-vm-failed", "It has crashed."), lost=True)
 
 
 def active() -> ColoPolicy:

@@ -27,7 +27,7 @@ from tests.support.rigs.primary_machine import (
     welcomed,
 )
 
-NEW_VIF = Problem("device-changed", "The output of vif0 is not buffered.")
+NEW_VIF = Problem("devices-changed", "The output of vif0 is not buffered.")
 
 
 def fill_arenas(machine: p.PrimaryMachine) -> None:

@@ -13,7 +13,7 @@ from checkpointd.primary.machine.switchover import READY_TIMEOUT_NS
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_next, welcomed
 
-CAUSE = Problem("cause", "The cause.")
+CAUSE = Problem("requirements-missing", "The cause.")
 
 
 def capturing(**changes: object) -> tuple[PrimaryMachine, e.Checkpoint]:

@@ -186,8 +186,8 @@ def test_dead_engine_is_a_warning() -> None:
 
 
 def test_unavailable_dirty_log_is_refused() -> None:
-    result = is_refused(with_guest(dirty_log_problem=Problem("no-shadow", "no shadow paging")), "dirty log")
-    assert (result.code, result.message) == ("no-shadow", "no shadow paging")
+    result = is_refused(with_guest(dirty_log_problem=Problem("dirty-log-unsupported", "no shadow paging")), "dirty log")
+    assert (result.code, result.message) == ("dirty-log-unsupported", "no shadow paging")
 
 
 def test_guest_without_advertised_suspend_is_a_warning() -> None:
@@ -250,7 +250,7 @@ def test_guest_with_network_and_no_disk_is_a_warning() -> None:
 
 
 def test_peer_that_cannot_announce_is_a_warning() -> None:
-    facts = with_peer(announce_problem=Problem("no-redirect", "this host's kernel cannot redirect packets"))
+    facts = with_peer(announce_problem=Problem("redirect-unsupported", "this host's kernel cannot redirect packets"))
     assert "cannot redirect packets" in result_of(facts, "peer network").message
     assert exit_code(run_checks(facts)) == 0
 
@@ -412,7 +412,7 @@ def test_disabled_fencing_is_a_warning() -> None:
     ("problem", "word"),
     [
         (None, "blocked until an operator confirms"),
-        (Problem("not-executable", "fence-b cannot be run"), "cannot be run"),
+        (Problem("fence-not-executable", "fence-b cannot be run"), "cannot be run"),
     ],
 )
 def test_missing_or_broken_peer_fence_is_a_warning(problem: Problem | None, word: str) -> None:

@@ -188,7 +188,7 @@ def test_connecting_has_longer_timeout(bench: Bench, monkeypatch: pytest.MonkeyP
     send, tries = bench.link.send, iter(range(10))
 
     def connecting(header: Header, payload: bytes | memoryview = b"", *, timeout_s: float) -> bool:
-        bench.link.problem = None if next(tries, None) is None else Problem("unreachable", "no connection")
+        bench.link.problem = None if next(tries, None) is None else Problem("peer-unreachable", "no connection")
         return not bench.link.problem and send(header, payload, timeout_s=timeout_s)
 
     bench.link.send = connecting  # type: ignore[method-assign]

@@ -13,7 +13,7 @@ from checkpointd.util.problem import Problem
 from tests.support.processes import until
 
 LIMIT = 60.0  # s
-MISSING = Problem("file-missing", "A file is missing.")
+MISSING = Problem("requirements-missing", "A file is missing.")
 
 
 class Host:

@@ -223,7 +223,7 @@ class Model:
                 if self.record.failover is None:
                     self.claimed.discard(self.record.term)
             case 14:
-                damage = ev.ReplicaDamaged(Problem("damaged", "It is damaged."))
+                damage = ev.ReplicaDamaged(Problem("replica-suspect", "It is damaged."))
                 self.handle(choose([damage, ev.EvictionRequested("discard"), ev.BootPermitted(machine.term)]))
             case _:
                 self.finish_job()

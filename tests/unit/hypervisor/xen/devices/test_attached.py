@@ -67,7 +67,7 @@ ELSEWHERE = {
     path.replace("/domain/0/", "/domain/3/"): value.replace("/domain/0/", "/domain/3/") for path, value in VIF.items()
 }
 BUFFERED = {**VIF, "/libxl/4/remus/netbuf/0/ifb": "ifb0"}
-MODULE = Problem("module-missing", "The kernel has no module cls_bpf.", "Load the module.")
+MODULE = Problem("redirect-unsupported", "The kernel has no module cls_bpf.", "Load the module.")
 
 
 def found(*parts: dict[str, str]) -> tuple[Device, ...]:

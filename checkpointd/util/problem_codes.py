@@ -1,0 +1,162 @@
+"""The catalogue of problem codes, each under the title of its section in docs/reference/runbook.md.
+
+mypy rejects a code that is not listed here, both in a Problem and in a comparison. A test finds those that are not
+used. `deploy/docs` copies the codes to the runbook. A code with several causes is listed in each of their sections.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeAlias, get_args
+
+# fmt: off
+ProblemCode: TypeAlias = (
+    Annotated[Literal[
+        "standby-lost", "promotion-failed", "guest-paused", "stale-state", "no-permit", "not-a-member",
+    ], "Cluster guest is blocked"]
+    | Annotated[Literal["owner-unreachable"], "Owner is unreachable"]
+    | Annotated[Literal["no-daemon"], "State is unknown"]
+    | Annotated[Literal[
+        "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "copying", "daemon-unresponsive",
+        "possible-replica", "foreign-secondary", "secondary-failed",
+    ], "Cluster guest is unprotected"]
+    | Annotated[Literal[
+        "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped",
+    ], "Cluster guest is switching or stopped"]
+    | Annotated[Literal[
+        "engine-not-restarted", "claim-failed", "exit-awaits-agent", "claiming", "claimed",
+    ], "Standby is waiting for the agent"]
+    | Annotated[Literal["agent-unreachable"], "Host is down"]
+    | Annotated[Literal["no-quorum"], "etcd has no quorum"]
+    | Annotated[Literal["etcd-unreachable", "etcd-certificate", "etcd-refused", "cluster-error"], "etcd cannot be used"]
+    | Annotated[Literal["rebuild-incomplete", "rebuild-conflict", "etcd-value-unreadable"], "Guest is frozen"]
+    | Annotated[Literal["host-removed"], "Host was removed"]
+    | Annotated[Literal["cluster-frozen", "etcd-restored", "peer-ahead", "forced"], "Cluster is frozen"]
+    | Annotated[Literal[
+        "switchover-failed", "target-unavailable", "not-running", "not-taken-over", "drain-blocked", "not-protected",
+        "peer-not-ready", "handover-not-stored", "handover-declined", "relinquished",
+    ], "Switchover has failed"]
+    | Annotated[Literal[
+        "handed-over", "handover-unresolved", "handover-undecided", "handover-overridden", "switched-over",
+    ], "Guest is handed over"]
+    | Annotated[Literal[
+        "no-warm-domain", "warm-domain-not-destroyed", "port-not-forwarding", "interfaces-unknown", "announce-failed",
+    ], "Failover was slow"]
+    | Annotated[Literal[
+        "peer-unreachable", "ack-timeout", "output-blocked", "peer-exit-unconfirmed", "fence-failed",
+    ], "Secondary is unreachable"]
+    | Annotated[Literal[
+        "peer-shutting-down", "output-delay-exceeded", "suspend-timeout",
+    ], "Replica is being invalidated"]
+    | Annotated[Literal["output-blocked", "invalidation-unconfirmed"], "Output is blocked"]
+    | Annotated[Literal["guest-suspended", "guest-left-suspended"], "Guest is paused"]
+    | Annotated[Literal[
+        "engine-lost", "engine-unreachable", "fence-withheld", "peer-timeout", "engine-restart-timeout", "engine-died",
+        "no-control-socket", "host-unresponsive", "control-socket-reused",
+    ], "Engine is lost"]
+    | Annotated[Literal[
+        "primary-lost", "fence-failed", "replica-stale", "replica-suspect", "promotion-failed", "override-failed",
+    ], "Failover failed"]
+    | Annotated[Literal["secondary-vm-lost"], "Secondary VM was lost"]
+    | Annotated[Literal["failover-interrupted"], "Failover was interrupted"]
+    | Annotated[Literal["failover-epoch-lost"], "Failover lost the epoch"]
+    | Annotated[Literal[
+        "fenced", "resuming-failover", "promoted", "failed-over", "host-lost", "active",
+    ], "Guest has failed over"]
+    | Annotated[Literal["promoted-guest-gone"], "Promoted guest has ended"]
+    | Annotated[Literal["peer-stopped", "peer-exited", "peer-fenced", "not-protected"], "Guest is unprotected"]
+    | Annotated[Literal[
+        "waiting-for-peer", "peer-unreachable", "connection-lost", "peer-unresponsive", "key-denied",
+        "handshake-failed", "handshake-aborted", "handshake-timeout", "bulk-port-unreachable", "protocol-error",
+        "connecting", "wire-error",
+    ], "Primary cannot connect"]
+    | Annotated[Literal[
+        "refused", "term-not-stored", "no-journal-space", "insufficient-memory", "hypervisor-mismatch",
+        "standby-is-owner", "guest-on-peer", "duplicate-uuid", "busy", "term", "memory", "hypervisor", "state",
+        "managed", "disks",
+    ], "Secondary refuses the guest"]
+    | Annotated[Literal["no-primary"], "Secondary is waiting"]
+    | Annotated[Literal[
+        "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow", "checkpoint-buffer-overflow",
+        "replica-dropped", "out-of-space", "no-consistent-replica",
+    ], "Sync in progress"]
+    | Annotated[Literal[
+        "protection-stopped", "guest-ended", "sync-abandoned", "stalled", "dirty-rate-too-high",
+        "receive-buffer-too-small", "epoch-not-reserved", "devices-changed", "devices-unsupported", "output-bypass",
+        "device-model-lost", "memory-map-grown", "write-log-deleted", "volume-io-error",
+    ], "Protection has ended"]
+    | Annotated[Literal[
+        "no-fence", "fence-not-executable", "fence-misconfigured", "fence-check-failed", "record-unwritable",
+        "readiness-check-failed", "readiness-check-hung", "replica-dir-unusable", "replica-dir-full",
+        "image-write-failed", "requirements-missing", "guest-settings-denied", "xl-failed", "restore-failing",
+        "insufficient-memory", "guest-host-failed", "record-unreadable",
+        "standby-not-ready",
+    ], "Secondary is not ready"]
+    | Annotated[Literal[
+        "context-rejected", "peer-version-older", "cpu-features-missing",
+    ], "Secondary cannot load the guest's state"]
+    | Annotated[Literal[
+        "checkpoint-overdue", "primary-stuck", "capture-failed", "send-failed", "commit-failed",
+        "suspend-not-acknowledged", "suspend-incomplete",
+    ], "Replication has stalled"]
+    | Annotated[Literal["audit-failed", "replica-rejected", "invariant-violated"], "Audit mismatch"]
+    | Annotated[Literal["internal-error", "peer-internal-error", "replica-quarantined", "no-thread"], "Internal error"]
+    | Annotated[Literal[
+        "colo-starting", "colo-not-protected", "colo-switchover", "colo-diverges", "colo-slow", "secondary-vm-failed",
+        "colo-mirror-failed", "colo-no-output",
+    ], "COLO is not in effect"]
+    | Annotated[Literal["daemon-unresponsive", "invalid-status", "daemon-error"], "Daemon is unresponsive"]
+    | Annotated[Literal[
+        "exit-awaits-primary", "exit-awaits-failover", "exit-awaits-fence", "exit-awaits-start", "exit-leaves-failover",
+    ], "Secondary does not exit"]
+    | Annotated[Literal[
+        "running", "replica", "peer-unreachable", "not-owner", "stale", "superseded", "restored", "volume-changed",
+        "volume-unverified", "peer-unknown", "peer-unverified", "not-compared", "migration", "ownership-error",
+    ], "Start is refused"]
+    | Annotated[Literal["split-brain"], "Split brain"]
+    | Annotated[Literal["not-assigned", "volume-error"], "Volume is refused"]
+    | Annotated[Literal["volume-path-changed"], "Volume was replaced under a running guest"]
+    | Annotated[Literal[
+        "disks-unusable", "disk-write-failed", "disk-flush-failed", "disk-sync-failed", "volume-unreadable",
+        "volume-check-failed", "volume-modified", "volume-removed", "volume-replaced", "volume-shrunk",
+        "volume-overwritten", "volume-invalidated", "journal-outdated",
+    ], "Secondary's volume has failed"]
+    | Annotated[Literal["replica-unreadable"], "Disk is unreadable"]
+    | Annotated[Literal[
+        "storage-stalled", "peer-storage-stalled", "peer-storage-unusable", "volume-check-timeout", "quiesce-timeout",
+        "storage",
+    ], "Storage has stalled"]
+    | Annotated[Literal[
+        "pv-guest", "unsupported-settings", "no-start-gate", "disk-not-replicated", "network-disk",
+        "output-not-bufferable", "persistent-grants", "passthrough-device", "colo-needs-pvh",
+        "colo-disk-not-replicated", "colo-backend-not-supported", "colo-vif-routed", "driver-domain", "xl-remus-buffer",
+        "unknown-device", "disk-backend-missing", "tcx-program", "xdp-program", "interface-missing",
+        "redirect-unsupported", "foreign-filter", "filters-unreadable", "ovs-ingress-qdisc", "no-privilege",
+        "missing-modules", "populate-on-demand", "engine-attached", "engine-not-ready", "untested-xen",
+        "nested-virtualization", "qemu-traditional", "stub-domain", "altp2m", "unknown-guest-type", "vnuma",
+        "address-space-too-large", "dirty-log-unsupported", "dirty-log-failed", "dirty-log-in-use",
+        "device-state-too-large", "hypervisor-error", "no-such-domain", "insufficient-memory",
+    ], "Guest cannot be protected"]
+    | Annotated[Literal[
+        "unsafe-disk", "unsafe-output", "unsafe-no-fencing", "unsafe-untested-xen", "failpoint-armed",
+    ], "Unsafe option is enabled"]
+    | Annotated[Literal[
+        "shared-link", "link-unknown", "no-secondary", "no-keys", "suspend-not-advertised", "possible-network-disk",
+        "map-count-limit", "policer-burst", "outdated-driver", "autostart", "no-peer-fence", "fence-untested",
+        "clock-skew", "untestable-requirement", "cpu-unknown", "version-unknown", "peer-memory-tight",
+        "bridge-runs-stp",
+    ], "Check reports a warning"]
+    | Annotated[Literal[
+        "guest-restarted", "evicted", "unknown-session", "fenced-after-end", "stop-requested", "later-term",
+        "peer-restarted", "peer-reconnected", "peer-timeout-raised", "no-replica", "replica-invalidated", "claim-won",
+        "detached", "promotion-cancelled", "term-ended", "readiness-check-pending", "part-rejected",
+        "delta-base-mismatch", "returned", "ok",
+    ], "No action is needed"]
+    | Annotated[Literal[
+        "command-failed", "usage-error", "key-file-error", "native-error", "state-error", "local-io-error",
+    ], "Command does not start"]
+)
+# fmt: on
+
+CODES_BY_SECTION: Final[dict[str, tuple[ProblemCode, ...]]] = {
+    title: get_args(codes) for codes, title in map(get_args, get_args(ProblemCode))
+}
