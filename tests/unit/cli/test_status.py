@@ -39,7 +39,7 @@ from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 Run = Callable[..., tuple[int, str]]
 
@@ -200,7 +200,7 @@ def test_exit_code_is_zero_only_in_the_states_with_evidence(fake: FakeDaemons, r
         ("invalidated", guest_ended(EndReason.REBOOT).code, "unprotected"),
     ],
 )
-def test_problem_refines_the_state(state: str, code: str, expected: str) -> None:
+def test_problem_refines_the_state(state: str, code: ProblemCode, expected: str) -> None:
     assert replace(STANDBY, state=SecondaryState(state), not_ready=Problem(code, "")).verdict[0] == expected
 
 
