@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import Domain, EndReason
 from checkpointd.native import TOO_MANY, CaptureResult
 from checkpointd.native.write_log import WriteLogOverflowError
@@ -14,6 +14,7 @@ from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.memory.capture import Frame, MemoryCapture
+from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.send import ReplicaDigests
 from checkpointd.primary.stats import PrimaryStats
 from checkpointd.util import failpoints
@@ -27,7 +28,6 @@ from checkpointd.util.errors import (
     SplitBrainError,
     StateError,
 )
-from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import SyncedDisks
 
 if TYPE_CHECKING:
@@ -46,19 +46,17 @@ class Checkpointer:
         disks: DiskCapture | None,
         stats: PrimaryStats,
         metrics: PrimaryMetrics,
-        reserve: Callable[[int], None],
+        epochs: EpochAllocator,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`disks`: None if no disks are replicated. `reserve` stores an epoch number durably, so that no later engine
-        reuses it.
-        """
+        """`disks`: None if no disks are replicated."""
         self._domain = domain
         self._memory = memory
         self._disks = disks
         self._stats = stats
         self._metrics = metrics
         self._clock = clock
-        self._reserve = reserve
+        self._epochs = epochs
         self._dirty_log_enabled = False
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
         self.pausing = False  # the guest is suspending or suspended
@@ -238,10 +236,8 @@ class Checkpointer:
             return None
         return e.LateSuspend() if suspended_late else None
 
-    def scrub(self, store_split_brain: Callable[[Problem], object]) -> e.Unprotectable | e.ReplicaUnreadable | None:
-        """Advance the disk scrub. Call this periodically while the guest is protected. `store_split_brain`: see
-        PrimaryService.
-        """
+    def scrub(self, record: EngineRecord) -> e.Unprotectable | e.ReplicaUnreadable | None:
+        """Advance the disk scrub, and store a split brain. Call this periodically while the guest is protected."""
         if self._disks is None:
             return None
         found, info = self._disks.scrub(self._clock() / 1e9), self._domain.info
@@ -255,7 +251,7 @@ class Checkpointer:
             return e.ReplicaUnreadable(problem)
         problem = problems.disks_diverged(info.name, disk, numbers)
         try:
-            store_split_brain(problem)
+            record.store_split_brain(problem)
         except (StateError, OwnershipError) as error:
             # Unlike this session, the next one could overwrite the regions. The next pass finds them again.
             log.error("%s This cannot be recorded yet. Do not restart the primary. %s", problem.message, error)
@@ -266,7 +262,7 @@ class Checkpointer:
     def _reserve_epoch(self, epoch: int) -> e.Unprotectable | None:
         """Reserve an epoch number. A failure ends protection, because the number could be reused."""
         try:
-            self._reserve(epoch)
+            self._epochs.reserve(epoch)
         except StateError as error:
             return e.Unprotectable(problems.epoch_not_reserved(str(error)))
         return None

@@ -3,28 +3,29 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.daemon.status import ColoStatus
 from checkpointd.daemon.units import format_duration
-from checkpointd.primary.colo import history, problems
+from checkpointd.primary.colo import problems
 from checkpointd.primary.colo.mirror import MirrorThread
 from checkpointd.primary.colo.pending_output import Releases
 from checkpointd.primary.colo.policy import ColoPolicy
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import MAX_FILL, Trigger
-from checkpointd.primary.peer import SecondaryPeer
+from checkpointd.primary.memory.capture import MemoryCapture
+from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.messages import ColoReport, ColoRequest
-from checkpointd.wire.mirror_client import MirrorLink
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
@@ -33,6 +34,40 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 REQUEST_INTERVAL_NS: Final = 500_000_000  # between two ColoRequest, whose replies also repair a lost report
+
+
+@dataclass(frozen=True, slots=True)
+class ColoEvent:
+    """The fields of a StateChange. `before` and `state` are in history.COLO_STATES."""
+
+    before: str
+    state: str
+    reason: str
+    code: str | None = None
+
+
+def history_events(before: ColoStatus, after: ColoStatus) -> Iterator[ColoEvent]:
+    """Yield what has happened between two consecutive statuses."""
+    if before.vm_lost_ns is None and after.vm_lost_ns is not None:
+        text = "The secondary VM has ended after an output ack. The guest's memory is unprotected."
+        yield ColoEvent(before.mode, "vm-lost", text, problems.VM_LOST.code)
+    if after.mode == "colo" and before.mode != "colo":
+        yield ColoEvent(before.mode, "colo", "COLO is in effect.")
+    elif after.reason and (before.mode == "colo" or after.fallbacks > before.fallbacks):
+        yield ColoEvent(before.mode, "remus", f"Remus is in effect. {after.reason.message}", after.reason.code)
+    if before.vm_lost_ns is not None and after.vm_lost_ns is None:
+        window = format_duration(round(after.last_vm_lost_ns or 0, -6))
+        yield ColoEvent("vm-lost", after.mode, f"A checkpoint has restored protection after {window}.")
+
+
+class EpochLoop(Protocol):
+    """The engine's driver, as called from its own thread."""
+
+    def handle(self, event: e.PrimaryEvent) -> None:
+        """Pass an event to the state machine, and execute its instructions."""
+
+    def record_colo_event(self, event: ColoEvent) -> None:
+        """Publish the status, and add the event to the history."""
 
 
 class ColoDriver:
@@ -46,25 +81,21 @@ class ColoDriver:
         peer: SecondaryPeer,
         metrics: PrimaryMetrics,
         *,
-        connect: Callable[[ControlLink, int, int], MirrorLink],
-        handle: Callable[[e.PrimaryEvent], None],
-        count_dirty: Callable[[], int],
-        record: Callable[[history.ColoEvent], None],
+        links: SecondaryLinks,
+        memory: MemoryCapture,
+        loop: EpochLoop,
         clock: Clock,
     ) -> None:
-        """`machine` is only read; `handle` passes an event to it. `connect` creates the mirror link of a session and
-        term. `count_dirty`: see MemoryCapture. `record` adds an event to the history.
-        """
+        """`machine` is only read. Events reach it through `loop`."""
         self._machine = machine
         self._output = output
         self._control = control
         self._peer = peer
         self._metrics = metrics
-        self._connect = connect
-        self._handle = handle
-        self._count_dirty = count_dirty
+        self._links = links
+        self._loop = loop
+        self._memory = memory
         self._clock = clock
-        self._record = record
         self._interval_ns = machine.scheduler.interval.min_ns
         self._policy = ColoPolicy(self._interval_ns, machine.policy.max_output_delay_ns)
         self._mirror: MirrorThread | None = None
@@ -127,7 +158,7 @@ class ColoDriver:
             self._record_change()
         if trigger is not None:
             failpoints.point("primary.vm-lost" if trigger is Trigger.VM_LOST else "primary.diverged")
-            self._handle(e.CheckpointRequested(trigger))
+            self._loop.handle(e.CheckpointRequested(trigger))
 
     def on_output_read(self, waited_ns: int) -> None:
         """Process a reading of the output buffer, whose oldest frame has waited for at least `waited_ns`. The mirror
@@ -135,7 +166,7 @@ class ColoDriver:
         """
         now = self._clock()
         if self._policy.active and now >= self._policy.late_at(now - waited_ns) and not self._machine.in_flight:
-            self._handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
+            self._loop.handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
 
     def update(self) -> None:
         """Advance the policy, and apply its decisions. Call this after each event of the epoch loop."""
@@ -154,7 +185,7 @@ class ColoDriver:
             if None in (transfer_ns, self._transfer_ns):
                 failpoints.point("primary.colo-started" if policy.active else "primary.colo-stopped")
             self._transfer_ns = transfer_ns
-            self._handle(e.ColoChanged(transfer_ns))
+            self._loop.handle(e.ColoChanged(transfer_ns))
         self._check_oldest_frame(now)
         self._check_dirty_pages(now)
 
@@ -189,7 +220,7 @@ class ColoDriver:
         if now < (late_at := self._policy.late_at(oldest.since)):
             self.deadline = min(self.deadline, late_at)
         else:
-            self._handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
+            self._loop.handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
 
     def _check_dirty_pages(self, now: int) -> None:
         """Once per interval, check that an epoch stays small. A quiet guest's burst could otherwise exceed the
@@ -197,8 +228,8 @@ class ColoDriver:
         """
         if self._policy.active and now >= self._next_count_ns and self._machine.state is PrimaryState.PROTECTED:
             self._next_count_ns = now + self._interval_ns
-            if self._count_dirty() > MAX_FILL * self._machine.policy.arena_pages:
-                self._handle(e.CheckpointRequested(Trigger.MEMORY_FULL))
+            if self._memory.count_dirty() > MAX_FILL * self._machine.policy.arena_pages:
+                self._loop.handle(e.CheckpointRequested(Trigger.MEMORY_FULL))
 
     def _restart_mirror(self, now: int) -> None:
         self.close()
@@ -210,8 +241,7 @@ class ColoDriver:
         except (CheckpointdError, OSError) as error:
             self._policy.fail(problems.mirror_failed(str(error)), now)
             return
-        session = self._peer.session
-        connect = partial(self._connect, self._control, session.number, session.term)
+        connect = partial(self._links.mirror, self._control, self._peer.session)
         self._mirror = MirrorThread(records, connect, self._output.release_frames, self._clock)
         self._counted = Releases()
 
@@ -226,8 +256,8 @@ class ColoDriver:
         if (policy.reason, policy.fallbacks, policy.vm_lost) == shown:
             return
         self._recorded = status = self.status()
-        for event in history.events(before, status):
-            self._record(event)
+        for event in history_events(before, status):
+            self._loop.record_colo_event(event)
         if status.fallbacks > before.fallbacks:
             retry = format_duration(round(status.retry_in_ns or 0, -9))
             log.warning("Protection continues in Remus mode, and COLO is retried in %s. %s", retry, status.reason)

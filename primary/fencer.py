@@ -9,7 +9,6 @@ from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha.fencing.base import FenceTarget, HostFence
 from checkpointd.ha.fencing.factory import host_fence, no_fence
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.peer import SecondaryPeer
@@ -20,9 +19,6 @@ from checkpointd.wire.control_client import ControlLink
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_NS = 60_000_000_000  # as on the secondary
-# ns; reconnecting must fail for this long before fencing. Only the old connection may be dead, for example if a
-# firewall has dropped its state. A running secondary then replies on a new one within a few round trips.
-RECONNECT_NS = 1_000_000_000
 
 
 class SecondaryFencer:
@@ -32,18 +28,16 @@ class SecondaryFencer:
         self,
         options: PrimaryOptions,
         info: DomainInfo,
-        term: int,
         peer: SecondaryPeer,
         control: ControlLink,
         report: Callable[[e.PrimaryEvent], None],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`term`: the guest's term on this host. `report` is called with the result, on the background thread."""
+        """`report` is called with the result, on the background thread."""
         self.problem: Problem | None = None  # why the fence would fail; any thread may read it
         self._options = options
         self._enabled = options.on_peer_loss == "fence"
         self._info = info
-        self._term = term
         self._peer = peer
         self._control = control
         self._clock = clock
@@ -61,19 +55,10 @@ class SecondaryFencer:
         elif now_ns >= self._check_due_ns and self._check_call.start(self._check):
             self._check_due_ns = now_ns + CHECK_INTERVAL_NS
 
-    def can_fence(self) -> bool:
-        """Return whether start() may be called. An engine that has never reached the secondary never fences it, so
-        that a host that boots during a partition does not power off the survivor.
-        """
-        lost_ns = self._control.lost_ns
-        if not self._enabled or self._peer.hello_ack is None or self._call.running:
-            return False
-        return lost_ns is not None and self._clock() - lost_ns >= RECONNECT_NS
-
     def start(self) -> None:
         """Start the fence. Its result is reported as PeerFenced or FenceFailed."""
         last_contact_ns = self._control.last_received_ns
-        if not self.can_fence():
+        if self._control.lost_ns is None or self._call.running:  # reconnected, or the last thread has not ended
             self._report(e.FenceFailed())
         elif not self._call.start(lambda: self._report(self._fence(last_contact_ns))):
             self._report(e.FenceFailed("cannot start a thread for the fence"))
@@ -97,7 +82,7 @@ class SecondaryFencer:
         )
         result = fence.fence(self._options.fence_timeout / 1e9)
         if result.fenced:
-            return e.PeerFenced(self._term + OVERRIDE_TERM_STEP, control.last_received_ns or 0, result.detail)
+            return e.PeerFenced(control.last_received_ns or 0, result.detail)
         if responded():
             log.warning(
                 "The secondary at %s is reachable again. Fencing was cancelled. Replication resumes automatically. "

@@ -6,8 +6,7 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import replace
-from functools import partial
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,18 +16,21 @@ from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE, PrimaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
-from checkpointd.ha import permits, start_gate
-from checkpointd.ha.fencing.process import ProcessFence
+from checkpointd.daemon.options import SecondaryAddress
+from checkpointd.daemon.states import PrimaryState
+from checkpointd.ha import start_gate
+from checkpointd.ha.owner.arbiter import SwitchedOver
+from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError, OwnershipStore
-from checkpointd.hypervisor.base import Domain, DomainInfo, EndReason, Hypervisor, PeerEndpoint, UnsafeOptions
+from checkpointd.hypervisor.base import Domain, DomainInfo, EndReason, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
-from checkpointd.primary import managed
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
+from checkpointd.primary.record import EngineRecord
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.domain_info import ArbiterKind, identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import (
     DomainBusyError,
     HypervisorError,
@@ -77,32 +79,30 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         stack.enter_context(lock_guest(options.state_dir, info))
         records = hypervisor.records(options.state_dir)
         first = records.load(info.uuid)
-        options = managed.engine_options(options, first, info.name)
         options = _inherit_mode(options, hypervisor, info, records)
         context = new_context()
         stack.callback(context.term)
+        fence_delay_ns = options.peer_timeout + options.fence_delay if options.on_peer_loss == "fence" else None
         unprotected = None
         while True:
-            status = _protect(
-                options, hypervisor, info, records, first, context, writer, stop, on_progress, unprotected
-            )
+            arbiter = owner_arbiter(first.arbiter, first.term, fence_delay_ns)
+            record = EngineRecord(records, info, arbiter)
+            status = _protect(options, hypervisor, info, record, context, writer, stop, on_progress, unprotected)
             action, unprotected = status.next_action(stop_requested=stop.requested), status.unprotected
             if action is NextAction.RESIZE:
                 log.info("Protection is paused to resize the guest's disks.")
             else:
                 log.log(logging.ERROR if status.exit_code else logging.INFO, "%s", status.reason)
-            stored = _store_exit(records, options.run_dir, info, status, managed.cluster_term(first))
-            if status.failed_over or status.switched_over:  # skip the toolstack's actions: nothing may be started here
+            stored = record.store_exit(options.run_dir, status)
+            if action is NextAction.LEAVE:
                 return status.exit_code
-            if first.arbiter is ArbiterKind.CLUSTER and (status.detached or action is NextAction.NEW_TERM):
-                if stored and not status.detached:  # an operator has overridden the compare-and-swap
+            if action is NextAction.NEW_TERM and arbiter.has_ended(records.load(info.uuid)):
+                if stored and unprotected:  # as the next engine would
                     hypervisor.unblock_output(info)
                 return status.exit_code
             if status.guest is EndReason.REBOOT:
                 start_gate.wait(records, info.uuid, log.error, lambda: stop.requested, run_dir=options.run_dir)
-                if (
-                    first.arbiter is ArbiterKind.CLUSTER and stop.requested
-                ):  # the gate has not opened, so the agent completes the reboot
+                if not arbiter.completes_reboot(stopping=stop.requested):
                     return status.exit_code
             if action is not NextAction.RESIZE:
                 hypervisor.handle_shutdown(info, status.guest)
@@ -112,7 +112,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                 case NextAction.RESIZE:
                     info = _resize(hypervisor, options.run_dir, info)
                 case NextAction.NEW_TERM:
-                    log.info("Restarting protection in term %d.", status.later_term)
+                    log.info("Restarting protection in term %d.", records.load(info.uuid).term)
                 case NextAction.AWAIT_REBOOT:
                     if (rebooted := _after_reboot(hypervisor, info, lambda: stop.requested)) is not None:
                         info = rebooted
@@ -130,11 +130,11 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
 def _inherit_mode(
     options: PrimaryOptions, hypervisor: Hypervisor, info: DomainInfo, records: OwnershipStore
 ) -> PrimaryOptions:
-    """Return the options with the mode that a guest of a pair had on its other host, unless --mode replaces that mode
+    """Return the options with the mode that the guest had on its other host, unless --mode replaces that mode
     for good. Raises StateError.
     """
     record = records.load(info.uuid)
-    if not record.colo or record.arbiter is ArbiterKind.CLUSTER:
+    if not record.colo:
         return options
     if options.mode is not None:
         records.update(info.uuid, lambda old: replace(old, colo=False))
@@ -221,31 +221,6 @@ def _await_domain(
     return None
 
 
-def _store_exit(
-    records: OwnershipStore, run_dir: Path, info: DomainInfo, status: ExitStatus, cluster_term: int = 0
-) -> bool:
-    """Update the ownership record after an engine of this `cluster_term` has stopped. Return whether the result was
-    stored. Raises StateError if a later term cannot be stored.
-    """
-    current = False
-
-    def updated(record: Ownership) -> Ownership:
-        # A failover within this host, the guest's next domain or the agent may have changed the record meanwhile.
-        nonlocal current
-        current = (record.domain, managed.cluster_term(record)) == (identity_of(info), cluster_term)
-        return status.apply_to(record) if current else record
-
-    try:
-        permits.update(records, run_dir, info.uuid, updated)
-    except StateError as error:
-        if status.later_term is not None:
-            raise
-        # The next engine and the start gate then assume that a replica exists.
-        log.warning("Cannot record the end of protection, so the guest's next start may need the secondary. %s", error)
-        return False
-    return current
-
-
 def _after_reboot(
     hypervisor: Hypervisor, old: DomainInfo, stopped: Callable[[], bool], timeout: float = REBOOT_TIMEOUT
 ) -> DomainInfo | None:
@@ -265,39 +240,27 @@ def _protect(
     options: PrimaryOptions,
     hypervisor: Hypervisor,
     info: DomainInfo,
-    records: OwnershipStore,
-    first: Ownership,
+    record: EngineRecord,
     context: Context,
     writer: logs.LogWriter,
     stop: StopRequest,
     on_progress: Callable[[int, int], None] | None,
     unprotected: Problem | None,
 ) -> ExitStatus:
-    """Run one engine. `first`: the ownership record at the start of this process. `unprotected`: why the guest is known
-    to have no replica; None: one may exist.
-    """
+    """Run one engine. `unprotected`: why the guest is known to have no replica; None: one may exist."""
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.primary.disk.content import read_content
-    from checkpointd.primary.machine import PrimaryState
+    from checkpointd.primary.peer import SecondaryLinks
     from checkpointd.primary.service import PrimaryService
-    from checkpointd.wire.bulk_client import BulkLink
-    from checkpointd.wire.control_client import ControlLink
-    from checkpointd.wire.mirror_client import MirrorLink
 
-    def update(change: Callable[[Ownership], Ownership]) -> Ownership:
-        def in_term(old: Ownership) -> Ownership:
-            managed.require_term(old, managed.cluster_term(first))
-            return change(old)
-
-        return records.update(info.uuid, in_term)
-
-    standby = first.peer if first.arbiter is ArbiterKind.CLUSTER else None
+    standby = record.arbiter.standby(record.load(), info.name, unsafe=options.unsafe_disk or options.unsafe_output)
+    if standby:
+        options = replace(options, secondary=SecondaryAddress(standby.host, standby.port, standby.bulk_port))
     keys, endpoint = client_keys(options, standby.key if standby else "")
+    secondary = standby or PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
     with ExitStack() as stack:
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
-        before = records.load(info.uuid)
-        managed.require_term(before, managed.cluster_term(first))
+        before = record.load()
         replicated = before.replicated  # an earlier engine did not shut down cleanly
         handed_over = before.handed_over if before.domain == identity_of(info) else 0
         if replicated and before.domain != identity_of(info):
@@ -306,8 +269,7 @@ def _protect(
             domain.output.plug()
         for risk in domain.unsafe:
             log.warning("Running with an --unsafe option: %s", risk)
-        secondary = standby or PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
-        if replicated and not standby and before.peer is not None and before.peer != secondary:
+        if replicated and before.peer is not None and before.peer != secondary:
             raise UsageError(
                 f"--secondary is {options.secondary}, but the secondary at {before.peer.host} may still have a replica "
                 f"of {info.name} and could fail over. Either run the primary with the previous secondary and stop it "
@@ -316,72 +278,71 @@ def _protect(
             )
         opened = stack.enter_context(hypervisor.open_volumes(domain.info))
         volumes = start_gate.probe_open(before, opened)
-        record = before
+        stored = before
         if not handed_over:  # otherwise the secondary may continue the record's generation, so it must not change
-            record = update(
+            stored = record.update(
                 lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(secondary, domain.info.disks)
             )
         if options.unsafe_output:
-            record = update(lambda old: replace(old, unbuffered=True))
+            stored = record.update(lambda old: replace(old, unbuffered=True))
         if unprotected:
             domain.output.unplug()
-        epochs = EpochAllocator(records, info.uuid)
         metrics = PrimaryMetrics(info.name, info.uuid, list(PrimaryState))
         metrics.follow_logs(lambda: writer.lost)
-        clock = Clock()
+        history = stack.enter_context(HistoryWriter(options.state_dir))
         service = PrimaryService(
             options,
             domain,
             volumes=opened,
-            read_content=partial(read_content, records, domain, opened),
-            term=record.term,
-            first_epoch=epochs.first,
+            record=record,
+            stored=stored,
+            epochs=EpochAllocator(record.store, info.uuid),
+            links=SecondaryLinks(context, endpoint, keys),
+            observer=_Observer(options, domain, record.store, stored, history, on_progress),
+            metrics=metrics,
+            clock=Clock(),
             replicated=replicated,
             unprotected=unprotected,
-            generations=record.generations,
-            managed=first.arbiter is ArbiterKind.CLUSTER,
-            handed_over=handed_over,
-            store_handover=lambda epoch: update(lambda old: replace(old, handed_over=epoch)),
-            store_split_brain=lambda problem: update(lambda old: old.diverged(problem)),
-            reserve=epochs.reserve,
-            control=lambda deliver, fatal: ControlLink(
-                context,
-                endpoint,
-                keys,
-                heartbeat_s=options.heartbeat / 1e9,
-                deliver=deliver,
-                on_error=lambda error: metrics.alarm(),  # the link logs the error and continues
-                on_fatal=fatal,
-                clock=clock,
-                on_rtt=metrics.heartbeat_rtt,
-            ),
-            bulk=lambda control: BulkLink(
-                context, endpoint, keys, lambda: control.peer_address, lambda: control.version
-            ),
-            mirror=partial(MirrorLink.connect, context, endpoint, keys),
-            watch=ProcessFence,
-            metrics=metrics,
-            clock=clock,
-            introduce=lambda session: domain.supervisor.set_peer(PeerEndpoint(session, record.term, endpoint, keys)),
         )
-
-        def changed(change: StateChange) -> None:
-            with suppress(StateError):
-                if any(risk.code == "output-bypass" for risk in domain.unsafe):
-                    records.update(info.uuid, lambda old: replace(old, unbuffered=True))
-                if change.state == PrimaryState.PROTECTED and (record.conflict or record.unbuffered):
-                    # A conflicting copy has been discarded, and the replica has all writes from before this engine.
-                    records.update(info.uuid, lambda old: replace(old, conflict=None, unbuffered=options.unsafe_output))
-
-        service.on_progress = on_progress
-        status = _run_engine(stack, options, info, service, metrics, stop, changed)
-        if info.disks and not (service.disks_accepted or status.replicated or status.split_brain or standby):
+        status = _run_engine(stack, options, info, service, metrics, stop, history)
+        used = service.disks_accepted or status.replicated or status.split_brain
+        if info.disks and secondary != before.peer and not used:
             # A new secondary has received nothing. It has no record of the guest, and would object to the next boot.
             with suppress(StateError):
-                records.update(info.uuid, lambda old: replace(old, peer=before.peer))
-        if status.switched_over:
+                record.store.update(info.uuid, lambda old: replace(old, peer=before.peer))
+        if isinstance(status.decision, SwitchedOver):
             _destroy_obsolete(hypervisor, domain)
         return status
+
+
+@dataclass(frozen=True)
+class _Observer:
+    """The EngineObserver that updates the record, the history, systemd and the progress bar."""
+
+    options: PrimaryOptions
+    domain: Domain
+    records: OwnershipStore
+    stored: Ownership  # at the engine's start
+    history: HistoryWriter
+    progress: Callable[[int, int], None] | None
+
+    def on_state(self, change: StateChange) -> None:
+        uuid, unsafe_output = self.stored.uuid, self.options.unsafe_output
+        with suppress(StateError):
+            if any(risk.code == "output-bypass" for risk in self.domain.unsafe):
+                self.records.update(uuid, lambda old: replace(old, unbuffered=True))
+            if change.state == PrimaryState.PROTECTED and (self.stored.conflict or self.stored.unbuffered):
+                # A conflicting copy has been discarded, and the replica has all writes from before this engine.
+                self.records.update(uuid, lambda old: replace(old, conflict=None, unbuffered=unsafe_output))
+        self.history.add(change)
+        systemd.notify(systemd.status(change.state))
+
+    def on_colo_event(self, change: StateChange) -> None:
+        self.history.add(change)
+
+    def on_progress(self, copied: int, total: int) -> None:
+        if self.progress:
+            self.progress(copied, total)
 
 
 def _destroy_obsolete(hypervisor: Hypervisor, domain: Domain) -> None:
@@ -405,18 +366,9 @@ def _run_engine(
     engine: PrimaryService,
     metrics: PrimaryMetrics,
     stop: StopRequest,
-    on_state: Callable[[StateChange], None],
+    history: HistoryWriter,
 ) -> ExitStatus:
-    """Run an engine with its control socket, metrics and history. `on_state` is called with each state change."""
-    history = stack.enter_context(HistoryWriter(options.state_dir))
-
-    def publish(change: StateChange) -> None:
-        on_state(change)
-        history.add(change)
-        systemd.notify(systemd.status(change.state))
-
-    engine.on_state = publish
-    engine.on_colo_event = history.add
+    """Run an engine with its control socket and metrics. A failure is added to the history."""
     port = options.metrics.port
     serve(
         stack,

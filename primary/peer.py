@@ -1,23 +1,38 @@
-"""The session with the secondary, and the translation of its messages into state machine events."""
+"""The connections and the session with the secondary, and the translation of its messages into state machine events."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
 from dataclasses import dataclass
 
-from checkpointd.ha.fencing.base import Fence
-from checkpointd.hypervisor.base import Domain, HostIdentity
+from checkpointd.ha.ownership import Ownership
+from checkpointd.hypervisor.base import Domain, HostIdentity, PeerEndpoint
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.send import SendSession
-from checkpointd.primary.stats import PrimaryStats
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.wire import messages
+from checkpointd.wire.bulk_client import BulkLink
+from checkpointd.wire.control_client import ControlLink
+from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.messages import SEED_BYTES
+from checkpointd.wire.mirror_client import MirrorLink
+from checkpointd.wire.sockets import Context, Endpoint
 
-EXIT_CHECK_TIMEOUT = 1.0  # s; after a heartbeat timeout, the secondary's process has either exited already or will not
+
+@dataclass(frozen=True)
+class SecondaryLinks:
+    """The address of one secondary, and the connections that follow its control link."""
+
+    context: Context
+    endpoint: Endpoint
+    keys: KeyPair  # of this host
+
+    def bulk(self, control: ControlLink) -> BulkLink:
+        return BulkLink(self.context, self.endpoint, self.keys, lambda: control.peer_address, lambda: control.version)
+
+    def mirror(self, control: ControlLink, session: SendSession) -> MirrorLink:
+        return MirrorLink.connect(self.context, self.endpoint, self.keys, control, session.number, session.term)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,45 +48,19 @@ class SecondaryPeer:
     """The primary's view of its secondary. Epoch loop thread only, except receive()."""
 
     def __init__(
-        self,
-        domain: Domain,
-        term: int,
-        part_bytes: int,
-        *,
-        watch: Callable[[HostIdentity], Fence],
-        introduce: Callable[[int], object],
-        stats: PrimaryStats,
-        synced: Callable[[int], None],
-        on_checksums: Callable[[messages.RegionsReply], object],
-        on_content_request: Callable[[messages.ContentRequest], object] = lambda request: None,
-        on_colo_report: Callable[[messages.ColoReport], object] = lambda report: None,
-        generations: tuple[str, ...] = (),
-        managed: bool = False,
-        colo: bool = False,
+        self, domain: Domain, record: Ownership, links: SecondaryLinks, part_bytes: int, *, colo: bool = False
     ) -> None:
-        """`part_bytes`: the most memory that one part takes on the secondary. `watch` returns a Fence that detects the
-        exit of the secondary's process. `introduce` is called with each session's number before its first message.
-        `synced` is called with each epoch that is durable on the secondary's disks, `on_checksums` with each reply
-        about disk regions, `on_content_request` with each request to read the volumes, and `on_colo_report` with each
-        report about the secondary VM. `generations`, `managed`, `colo`: see Hello.
+        """`record`: as at the engine's start. `part_bytes`: the most memory that one part takes on the secondary.
+        `colo`: see Hello.
         """
         self._domain = domain
-        self._term = term
+        self._record = record
+        self._links = links
         self._part_bytes = part_bytes
-        self._watch = watch
-        self._introduce = introduce
-        self._stats = stats
-        self._synced = synced
-        self._on_checksums = on_checksums
-        self._on_content_request = on_content_request
-        self._on_colo_report = on_colo_report
-        self._generations = generations
-        self._managed = managed
         self._colo = colo
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
         self.disks_accepted = False  # one of them has described the secondary's volumes
         self._process: HostIdentity | None = None  # the process that accepted the last session
-        self._watched: Fence | None = None  # detects its exit
         # Used only by receive(): the session in which the secondary last reported a committed epoch, and its last
         # synced epoch.
         self._has_epoch_of: int | None = None
@@ -80,23 +69,25 @@ class SecondaryPeer:
         self.begin_session()
 
     def begin_session(self) -> None:
+        """Choose a new session, and pass it to the supervisor before its first message."""
         self._seed = secrets.token_bytes(SEED_BYTES)
         number = secrets.randbits(64) or 1  # 0 means none
-        self.session = SendSession(number, self._term, DigestKey(self._seed))
-        self._introduce(number)
+        record, links = self._record, self._links
+        self.session = SendSession(number, record.term, DigestKey(self._seed))
+        self._domain.supervisor.set_peer(PeerEndpoint(number, record.term, record.arbiter, links.endpoint, links.keys))
 
     def hello(self, interval_ns: int, first_epoch: int, *, resume: bool = False) -> messages.Hello:
         return messages.Hello(
             session=self.session.number,
-            term=self._term,
+            term=self._record.term,
             info=self._domain.info,
             interval_ns=interval_ns,
             digest_seed=self._seed,
             static_records=self._domain.static_records(),
             first_epoch=first_epoch,
             resume=resume,
-            generations=self._generations,
-            arbiter=ArbiterKind.CLUSTER if self._managed else ArbiterKind.PAIR,
+            generations=self._record.generations,
+            arbiter=self._record.arbiter,
             colo=self._colo,
         )
 
@@ -121,9 +112,7 @@ class SecondaryPeer:
         return SessionMessage(session, message)
 
     def to_event(self, received: SessionMessage) -> e.PrimaryEvent | None:
-        """Translate a message into an event. None: it needs no event, or belongs to a discarded session."""
-        if received.session != self.session.number:
-            return None
+        """Translate a message of the current session into an event. None: it needs no event."""
         match received.message:
             case messages.HelloAck() as ack:
                 return self._on_hello_ack(ack)
@@ -147,27 +136,15 @@ class SecondaryPeer:
                 return e.HandoverDeclined(problem)
             case messages.HandoverReply(_, problem):
                 return e.HandoverPending(problem)
-            case messages.HeartbeatAck():
-                self._synced(received.message.synced_epoch)
-                return e.ReplicaDropped() if received.replica_dropped else None
-            case messages.RegionsReply():
-                self._on_checksums(received.message)
-            case messages.ContentRequest():
-                self._on_content_request(received.message)
-            case messages.ColoReport():
-                self._on_colo_report(received.message)
-            case messages.Committed(epoch, commit_ns):
-                self._stats.has_committed(epoch, commit_ns)
+            case messages.HeartbeatAck() if received.replica_dropped:
+                return e.ReplicaDropped()
         return None
 
     def _on_hello_ack(self, message: messages.HelloAck) -> e.PrimaryEvent:
         self.hello_ack = message
         self.disks_accepted |= message.disks is not None
         same = self._process == message.secondary
-        if not same:
-            self.close()
-            self._process = message.secondary
-            self._watched = self._watch(message.secondary)
+        self._process = message.secondary
         if self._part_bytes > message.epoch_limit_bytes:
             # Not e.RefusedReceived: the secondary has accepted the session, and may have a replica.
             problem = problems.receive_buffer_too_small(message.epoch_limit_bytes, self._part_bytes)
@@ -178,15 +155,3 @@ class SecondaryPeer:
             last_epoch=message.last_epoch,
             has_replica=message.replica_epoch is not None,
         )
-
-    def check_exit(self) -> e.PeerExitChecked:
-        """Check whether the secondary's process has exited."""
-        if self._watched is None:
-            return e.PeerExitChecked(exited=False, detail="it has never connected to this primary")
-        result = self._watched.fence(EXIT_CHECK_TIMEOUT)
-        return e.PeerExitChecked(exited=result.fenced, detail=result.detail)
-
-    def close(self) -> None:
-        if self._watched is not None:
-            self._watched.close()
-            self._watched = None

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.agent_wake import wake_agent
@@ -22,15 +22,13 @@ from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
-from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
-from checkpointd.ha.fencing.base import Fence
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.hypervisor.base import PAGE_SIZE, Domain, HostIdentity
+from checkpointd.ha.store import EpochAllocator
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.checkpointer import Checkpointer
-from checkpointd.primary.colo.history import ColoEvent
 from checkpointd.primary.colo.problems import VM_LOST
-from checkpointd.primary.colo_driver import ColoDriver
+from checkpointd.primary.colo_driver import ColoDriver, ColoEvent
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
 from checkpointd.primary.disk.content import ContentResponder
@@ -42,7 +40,8 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.policy import primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
-from checkpointd.primary.peer import SecondaryPeer, SessionMessage
+from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
+from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
 from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.triggers import TriggerThread
@@ -53,13 +52,11 @@ from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, O
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.control_client import ControlLink
-from checkpointd.wire.mirror_client import MirrorLink
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
     from checkpointd.devices.block.io_stall import Stall
     from checkpointd.devices.block.open_volume import OpenVolume
-    from checkpointd.wire.bulk_client import BulkLink
 
 
 log = logging.getLogger(__name__)
@@ -85,6 +82,19 @@ def _to_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | 
     return messages.End(request.reason, request.disks)
 
 
+class EngineObserver(Protocol):
+    """Follows an engine. It is called on the epoch loop's thread."""
+
+    def on_state(self, change: StateChange) -> None:
+        """The engine's state has changed."""
+
+    def on_colo_event(self, change: StateChange) -> None:
+        """The mode in effect has changed, or the secondary VM was lost."""
+
+    def on_progress(self, copied: int, total: int) -> None:
+        """A pre-copy iteration has ended. Both numbers are pages."""
+
+
 class PrimaryService:
     """Protects one attached domain until run() returns."""
 
@@ -94,87 +104,72 @@ class PrimaryService:
         domain: Domain,
         *,
         volumes: Mapping[str, OpenVolume],
-        read_content: Callable[[Extents], Mapping[str, ContentReport]],
-        term: int,
-        first_epoch: int,
-        replicated: bool,
-        unprotected: Problem | None = None,
-        generations: tuple[str, ...] = (),
-        managed: bool = False,
-        handed_over: int = 0,
-        store_handover: Callable[[int], object],
-        store_split_brain: Callable[[Problem], object],
-        reserve: Callable[[int], None],
-        control: Callable[[Callable[[messages.Message], None], Callable[[BaseException], None]], ControlLink],
-        bulk: Callable[[ControlLink], BulkLink],
-        mirror: Callable[[ControlLink, int, int], MirrorLink],
-        watch: Callable[[HostIdentity], Fence],
+        record: EngineRecord,
+        stored: Ownership,
+        epochs: EpochAllocator,
+        links: SecondaryLinks,
+        observer: EngineObserver,
         metrics: PrimaryMetrics,
         clock: Clock,
-        introduce: Callable[[int], object] = lambda session: None,
+        replicated: bool,
+        unprotected: Problem | None = None,
     ) -> None:
-        """`term`, `replicated`, `unprotected`: see PrimaryMachine. `first_epoch`: above every epoch number used before.
-        `generations`, `managed`: see Hello. `reserve`: see Checkpointer. `watch`, `introduce`: see SecondaryPeer.
-        `control` creates the control link, given one callback for messages and one for fatal errors. `bulk` creates the
-        bulk link, and `mirror` the mirror link of a session and term. `handed_over`: see Ownership. `store_handover`
-        stores a new value of it durably, or raises StateError. `store_split_brain` does so for Ownership.diverged().
-        `read_content`: see ContentResponder. The control link must use the same `clock`.
+        """`stored`: the content of `record`, once it names this domain and its secondary. `replicated`,
+        `unprotected`: see PrimaryMachine.
         """
         self._clock = clock
         self._options = options
         self._domain = domain
-        self._term = term
-        self._store_handover = store_handover
-        self._store_split_brain = store_split_brain
+        self._record = record
+        self._observer = observer
+        self._term = stored.term
         self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
         self._events: queue.SimpleQueue[
             e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | BaseException
         ] = queue.SimpleQueue()
         info, disks = domain.info, domain.disks
+        self._control = ControlLink(
+            links.context,
+            links.endpoint,
+            links.keys,
+            heartbeat_s=options.heartbeat / 1e9,
+            deliver=self._deliver,
+            on_error=lambda error: metrics.alarm(),  # the link logs the error and continues
+            on_fatal=self._events.put,
+            on_rtt=metrics.heartbeat_rtt,
+            clock=clock,
+        )
         self._comparer: RegionComparer | None = None
         self._paths: VolumePathMonitor | None = None
-        disk_capture = content = None
+        self._content: ContentResponder | None = None
+        disk_capture = None
         if disks:
             thread = DiskThread(self._events.put)
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
-            self._comparer = RegionComparer(disks, lambda request: self._control.send(request), thread, clock)
+            self._comparer = RegionComparer(disks, self._control.send, thread, clock)
             disk_capture = DiskCapture(
                 disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, options.resync_rate, clock
             )
-            content = ContentResponder(
-                read_content, disk_capture.narrow_change_logs, thread.submit, lambda reply: self._control.send(reply)
-            )
+            self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
         arena_pages = min(options.checkpoint_buffer // PAGE_SIZE, info.nr_pfns)
         self._machine = PrimaryMachine(
-            primary_policy(options, domain, arena_pages, managed=managed),
-            first_epoch,
+            primary_policy(options, domain, arena_pages),
+            record.arbiter,
+            epochs.first,
             clock(),
             buffering=domain.output.stats().buffering,
             replicated=replicated,
             unprotected=unprotected,
-            term=term,
-            handed_over=handed_over,
+            term=stored.term,
+            handed_over=stored.handed_over,
         )
         metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
         self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.resync_rate, clock)
-        self._peer = SecondaryPeer(
-            domain,
-            term,
-            part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0),
-            watch=watch,
-            introduce=introduce,
-            stats=self._stats,
-            synced=lambda epoch: self._checkpointer.synced(epoch),
-            on_checksums=self._on_checksums,
-            on_content_request=content.respond if content else lambda request: None,
-            on_colo_report=self._on_colo_report,
-            generations=generations,
-            managed=managed,
-            colo=options.mode == "colo",
-        )
+        largest_part = part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0)
+        self._peer = SecondaryPeer(domain, stored, links, largest_part, colo=options.mode == "colo")
         self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
@@ -187,11 +182,10 @@ class PrimaryService:
             unlogged=domain.unlogged,
             clock=clock,
         )
-        self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, reserve, clock)
-        self._control = control(self._deliver, self._events.put)
-        self._fencer = SecondaryFencer(options, info, term, self._peer, self._control, self._events.put, clock)
+        self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, epochs, clock)
+        self._fencer = SecondaryFencer(options, info, self._peer, self._control, self._events.put, clock)
         self._sender = Sender(
-            bulk(self._control),
+            links.bulk(self._control),
             self._events.put,
             self._events.put,
             metrics.sent_bytes,
@@ -208,10 +202,9 @@ class PrimaryService:
                 self._control,
                 self._peer,
                 metrics,
-                connect=mirror,
-                handle=self._handle,
-                count_dirty=self._memory.count_dirty,
-                record=self._record_colo_event,
+                links=links,
+                memory=self._memory,
+                loop=self,
                 clock=clock,
             )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
@@ -220,9 +213,6 @@ class PrimaryService:
         self._send_started_ns = 0  # of the part on the wire
         self._stats_read_at = 0.0
         self._maintained_at = 0.0
-        self.on_progress: Callable[[int, int], None] | None = None  # (pages copied, pages of RAM)
-        self.on_state: Callable[[StateChange], object] | None = None
-        self.on_colo_event: Callable[[StateChange], object] | None = None
         self._trace = EventTrace()
         self._snapshot = self._next_snapshot(None)
         metrics.follow_snapshot(self._read_snapshot)
@@ -235,12 +225,9 @@ class PrimaryService:
 
     def detach(self) -> None:
         """Make run() return at once, without a message to the secondary. Blocked output stays blocked. Raises
-        OwnershipError in a pair, whose secondary would then fence this host.
+        OwnershipError unless the arbiter allows that.
         """
-        if not self._machine.policy.managed:
-            raise OwnershipError(
-                f"{self._domain.info.name} is not in a cluster. Stop its primary with SIGTERM instead."
-            )
+        self._record.arbiter.check_detach(self._domain.info.name)
         self._events.put(e.DetachRequested())
 
     def resize(self) -> None:
@@ -283,11 +270,7 @@ class PrimaryService:
                 f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was "
                 "changed. Run `checkpointd status` on both hosts. To end the protection, stop the primary."
             )
-        later_term = self._term + OVERRIDE_TERM_STEP
-        if self._machine.state is PrimaryState.HANDED_OVER:
-            self._events.put(e.HandoverOverridden(later_term))
-        else:
-            self._events.put(e.PeerFenced(later_term, last_contact_ns))
+        self._events.put(e.StandaloneForced(last_contact_ns))
         return age_ns if last_contact_ns else 0
 
     def status(self) -> PrimaryStatus:
@@ -335,10 +318,9 @@ class PrimaryService:
     def _report_change(self, before: str, status: PrimaryStatus) -> None:
         state, reason = status.state, status.reason
         log.info("%s -> %s%s%s", before, state, f": {reason}" if reason else "", runbook.advice(state))
-        if self.on_state:
-            text, code = (reason.message, reason.code) if reason else ("", None)
-            change = StateChange("primary", status.name, status.uuid, before, state, text, status.since, code=code)
-            self.on_state(replace(change, duration_ns=self._exit_status.pause_ns if self._exit_status else None))
+        text, code = (reason.message, reason.code) if reason else ("", None)
+        change = StateChange("primary", status.name, status.uuid, before, state, text, status.since, code=code)
+        self._observer.on_state(replace(change, duration_ns=self._exit_status.pause_ns if self._exit_status else None))
 
     def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
         machine, options, info = self._machine, self._options, self._domain.info
@@ -458,8 +440,8 @@ class PrimaryService:
         except queue.Empty:
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
             self._fencer.check_if_due(now)
-            waiting_ns, can_fence = self._stats.output_waiting(), self._fencer.can_fence()
-            event = e.Tick(last_contact_ns, sent, waiting_ns, can_fence, self._control.round_trip_ns)
+            waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns
+            event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns)
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, e.Sent):
@@ -472,17 +454,18 @@ class PrimaryService:
             assert self._comparer is not None, "only the comparer reads checksums"
             self._comparer.on_local(event)
             return
-        if translated := self._peer.to_event(event) if isinstance(event, SessionMessage) else event:
-            self._handle(translated)
+        if translated := self._on_message(event) if isinstance(event, SessionMessage) else event:
+            self.handle(translated)
         ended = self._domain.ended() if self._exit_status is None else None
         if ended is not None:
-            self._handle(e.GuestEnded(ended))
+            self.handle(e.GuestEnded(ended))
         elif self._exit_status is None and (problem := self._domain.problem):
-            self._handle(e.Unprotectable(problem))
+            self.handle(e.Unprotectable(problem))
         self._observe()
         self._publish()
 
-    def _handle(self, event: e.PrimaryEvent) -> None:
+    def handle(self, event: e.PrimaryEvent) -> None:
+        """See EpochLoop."""
         before, was_lost = self._machine.state, self._machine.peer_lost
         result: e.PrimaryEvent | None = event
         while result is not None:
@@ -512,8 +495,7 @@ class PrimaryService:
                 return self._checkpointer.capture_disks(step)
             case e.Precopy():
                 staged = self._checkpointer.precopy(step)
-                if self.on_progress:
-                    self.on_progress(self._stats.copied, self._domain.info.ram_pages)
+                self._observer.on_progress(self._stats.copied, self._domain.info.ram_pages)
                 return staged
             case e.SendPart(arena):
                 self._send_started_ns = self._clock()
@@ -562,8 +544,6 @@ class PrimaryService:
                 pass  # the replica may be the only remaining copy; the state machine repeats the request
             case e.SendInvalidate() | e.SendEnd():
                 self._control.send(_to_message(step))
-            case e.CheckPeerExit():
-                return self._peer.check_exit()
             case e.FenceSecondary():
                 self._fencer.start()
             case e.PauseGuest():
@@ -584,7 +564,7 @@ class PrimaryService:
                 self._domain.unpause()
                 failpoints.point("primary.after-unpause")
             case e.ClearHandover():
-                self._store_handover(0)
+                self._record.store_handover(0)
             case e.SwitchoverFailed(problem):
                 log.error("%s", problem)
                 self._metrics.switchover_failed()
@@ -602,7 +582,7 @@ class PrimaryService:
     def _hand_over(self, epoch: int) -> e.PrimaryEvent:
         try:
             failpoints.point("primary.before-handover")
-            self._store_handover(epoch)
+            self._record.store_handover(epoch)
         except (StateError, OwnershipError, failpoints.InjectedFault) as error:
             return e.HandoverNotStored(problems.handover_not_stored(str(error)))
         failpoints.point("primary.handover-stored")
@@ -610,19 +590,28 @@ class PrimaryService:
         failpoints.point("primary.guest-isolated")
         return e.HandoverStored(epoch)
 
-    def _on_checksums(self, answer: messages.RegionsReply) -> None:
-        assert self._comparer is not None, "only the comparer requests checksums"
-        self._comparer.on_remote(answer, self._peer.session.key)
+    def _on_message(self, received: SessionMessage) -> e.PrimaryEvent | None:
+        """Pass a message to the component that needs it, and return its event for the state machine, if any."""
+        if received.session != self._peer.session.number:
+            return None
+        match message := received.message:
+            case messages.HeartbeatAck():
+                self._checkpointer.synced(message.synced_epoch)
+            case messages.Committed(epoch, commit_ns):
+                self._stats.has_committed(epoch, commit_ns)
+            case messages.RegionsReply() if self._comparer:
+                self._comparer.on_remote(message, self._peer.session.key)
+            case messages.ContentRequest() if self._content:
+                self._content.respond(message)
+            case messages.ColoReport() if self._colo:
+                self._colo.on_report(message)
+        return self._peer.to_event(received)
 
-    def _on_colo_report(self, report: messages.ColoReport) -> None:
-        if self._colo:
-            self._colo.on_report(report)
-
-    def _record_colo_event(self, event: ColoEvent) -> None:
+    def record_colo_event(self, event: ColoEvent) -> None:
+        """See EpochLoop."""
         self._publish()
-        if self.on_colo_event:
-            guest = "primary", self._domain.info.name, self._domain.info.uuid
-            self.on_colo_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
+        guest = "primary", self._domain.info.name, self._domain.info.uuid
+        self._observer.on_colo_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
 
     def _unplug(self, reason: Problem) -> None:
         ended = self._domain.ended() is not None
@@ -661,9 +650,9 @@ class PrimaryService:
         if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
             self._maintained_at = now
             if event := self._checkpointer.maintain():
-                self._handle(event)
-            if machine.state is PrimaryState.PROTECTED and (found := self._checkpointer.scrub(self._store_split_brain)):
-                self._handle(found)
+                self.handle(event)
+            if machine.state is PrimaryState.PROTECTED and (found := self._checkpointer.scrub(self._record)):
+                self.handle(found)
             if self._colo and self._colo.mirroring and self._exit_status is None:
                 self._read_output()  # no periodic ack shows that output leaves
         if now - self._stats_read_at >= STATS_INTERVAL and self._exit_status is None:
@@ -692,7 +681,7 @@ class PrimaryService:
             return
         self._stats.output(stats, dropped)
         if stats.buffered_bytes > stats.limit_bytes // 2:
-            self._handle(e.CheckpointRequested(Trigger.OUTPUT_FULL))
+            self.handle(e.CheckpointRequested(Trigger.OUTPUT_FULL))
         elif self._colo:
             self._colo.on_output_read(self._stats.output_waited())
 
@@ -706,7 +695,7 @@ class PrimaryService:
                 if isinstance(event := self._events.get(timeout=left / 1e9), SessionMessage) and isinstance(
                     event.message, messages.HeartbeatAck
                 ):
-                    self._peer.to_event(event)  # calls DiskCapture.synced()
+                    self._on_message(event)  # calls DiskCapture.synced()
         disks.narrow_change_logs()
 
     def _close(self) -> None:
@@ -720,7 +709,6 @@ class PrimaryService:
         if self._disk_capture is not None:
             self._disk_capture.close()
         self._control.close()
-        self._peer.close()
         self._checkpointer.requeue_all()
         try:
             self._memory.close()

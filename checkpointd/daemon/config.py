@@ -200,10 +200,10 @@ class PrimaryOptions(CommonOptions):
         duration("100ms", "1h"), "1s", "consider the secondary lost after this long without a message from it"
     )
     on_peer_loss: str = setting(
-        choice("block", "continue", "fence"),
+        choice("block", "fence"),
         "block",
-        "what to do when the secondary is lost. block: block network output until a secondary returns; continue: "
-        "continue unprotected if its process on this machine has exited; fence: also power off its host, and continue",
+        "what to do when the secondary is lost. block: block network output until a secondary returns; fence: "
+        "power off its host, and continue unprotected",
     )
     max_output_delay: int = setting(
         duration("0s", "1h"),

@@ -13,7 +13,7 @@ class PrimaryState(StrEnum):
     PROTECTED = "protected"  # the secondary can run the guest from a recent epoch
     DISCONNECTED = "disconnected"  # heartbeats or acks have timed out: nothing is sent, and output stays buffered
     INVALIDATING = "invalidating"  # the secondary is invalidating its replica; a new session follows
-    UNPROTECTED = "unprotected"  # the secondary has exited or was fenced (--on-peer-loss)
+    UNPROTECTED = "unprotected"  # the secondary's host is powered off, and the guest continues in a later term
     HANDED_OVER = "handed-over"  # the guest is paused at the last epoch of a switchover, which the secondary may start
     STOPPING = "stopping"  # the engine exits once the secondary has invalidated its replica
     STOPPED = "stopped"

@@ -154,7 +154,7 @@ class PrimaryStatus(GuestStatus):
     output_dropped_age_ns: int | None = None  # time since the last drop
     sent_bytes: int = 0  # epoch data sent
     staged_bytes: int = 0  # the same before compression
-    peer_lost: bool = False  # in a cluster: the standby has timed out, or does not accept a session
+    peer_lost: bool = False  # the secondary has timed out, or does not accept a session
     standby_ready: bool = False  # whether the secondary's last heartbeat has confirmed that it could fail over
     on_peer_loss: str = ""  # `--on-peer-loss`
     secondary: str = ""  # `--secondary`

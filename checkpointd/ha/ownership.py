@@ -374,19 +374,19 @@ class Ownership:
 
     def adopted_in_cluster(self, host: HostId, record: TermRecord, peer: PeerAddress | None) -> Ownership:
         """Like adopted(), for the agent of this `host`, which also adds the guest to the cluster. `peer`: the standby
-        if this host is the owner, otherwise the owner.
+        if this host is the owner, otherwise the owner. No mode is inherited, because the guest's spec has it.
         """
         if self.arbiter is ArbiterKind.CLUSTER:
             if (self.host, self.term_record) == (host, record):
                 return replace(self, peer=peer or self.peer)
             self._require_later(record)
-            return self._adopted(host, record, peer)
+            return replace(self, colo=False)._adopted(host, record, peer)
         if record.owner == host and self.copy is Copy.CURRENT and self.replicated:
             raise OwnershipError(
                 f"{self.display_name} is not added to the cluster, because its secondary in a pair may have a replica. "
                 "Stop its primary while that secondary is running, or run `checkpointd standalone --force`."
             )
-        return replace(self, arbiter=ArbiterKind.CLUSTER, intent=0)._adopted(host, record, peer)
+        return replace(self, arbiter=ArbiterKind.CLUSTER, intent=0, colo=False)._adopted(host, record, peer)
 
     def left_cluster(self) -> Ownership:
         """Return the record of a guest that has left the cluster. Idempotent. Raises OwnershipError while a claim or a

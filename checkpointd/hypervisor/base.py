@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from checkpointd.util.domain_info import CpuPolicy
+from checkpointd.util.domain_info import ArbiterKind, CpuPolicy
 
 # Re-exported for the users of this interface.
 from checkpointd.util.domain_info import DomainInfo as DomainInfo
@@ -67,6 +67,7 @@ class PeerEndpoint:
 
     session: int
     term: int
+    arbiter: ArbiterKind
     endpoint: Endpoint  # where the secondary listens, and its public key
     keys: KeyPair  # of the primary
 

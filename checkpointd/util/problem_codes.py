@@ -42,7 +42,7 @@ ProblemCode: TypeAlias = (
         "no-warm-domain", "warm-domain-not-destroyed", "port-not-forwarding", "interfaces-unknown", "announce-failed",
     ], "Failover was slow"]
     | Annotated[Literal[
-        "peer-unreachable", "ack-timeout", "output-blocked", "peer-exit-unconfirmed", "fence-failed",
+        "peer-unreachable", "ack-timeout", "output-blocked", "fence-failed",
     ], "Secondary is unreachable"]
     | Annotated[Literal[
         "peer-shutting-down", "output-delay-exceeded", "suspend-timeout",
@@ -63,7 +63,7 @@ ProblemCode: TypeAlias = (
         "fenced", "resuming-failover", "promoted", "failed-over", "host-lost", "active",
     ], "Guest has failed over"]
     | Annotated[Literal["promoted-guest-gone"], "Promoted guest has ended"]
-    | Annotated[Literal["peer-stopped", "peer-exited", "peer-fenced", "not-protected"], "Guest is unprotected"]
+    | Annotated[Literal["peer-stopped", "peer-fenced", "not-protected"], "Guest is unprotected"]
     | Annotated[Literal[
         "waiting-for-peer", "peer-unreachable", "connection-lost", "peer-unresponsive", "key-denied",
         "handshake-failed", "handshake-aborted", "handshake-timeout", "bulk-port-unreachable", "protocol-error",

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
 from checkpointd.ha import start_gate
+from checkpointd.primary.disk.capture import DiskCapture
+from checkpointd.primary.disk.checksums import DiskExecutor
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.messages import ContentReply, ContentRequest
 
 if TYPE_CHECKING:
@@ -19,33 +22,25 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def read_content(
-    records: OwnershipStore, domain: Domain, volumes: Mapping[str, OpenVolume], extents: Extents
-) -> Mapping[str, ContentReport]:
-    """Call start_gate.read_content() for a running guest."""
-    names, trackers = [*domain.info.disks], domain.disks.trackers if domain.disks else {}
-    sources = {disk: volume.source for disk, volume in volumes.items()}
-    eras = {names[number]: tracker.read for number, tracker in trackers.items()}
-    return start_gate.read_content(records, domain.info.uuid, sources, eras, extents)
-
-
 class ContentResponder:
     """Reads one request at a time. The secondary repeats a request until it is answered."""
 
     def __init__(
         self,
-        read: Callable[[Extents], Mapping[str, ContentReport]],
-        narrow: Callable[[], None],
-        run: Callable[[Callable[[], None]], None],
-        send: Callable[[ContentReply], object],
+        records: OwnershipStore,
+        domain: Domain,
+        volumes: Mapping[str, OpenVolume],
+        capture: DiskCapture,
+        executor: DiskExecutor,
+        control: ControlLink,
     ) -> None:
-        """`run` executes a call on the disk thread, which then calls `read` and `send`. `narrow`: see
-        DiskCapture.narrow_change_logs().
-        """
-        self._read = read
-        self._narrow = narrow
-        self._run = run
-        self._send = send
+        """`volumes`: by disk. They are read, and the reply is sent, on the thread of `executor`."""
+        self._records = records
+        self._domain = domain
+        self._volumes = volumes
+        self._capture = capture
+        self._executor = executor
+        self._control = control
         self._reading = False  # set by the epoch loop, cleared by the disk thread
 
     def respond(self, request: ContentRequest) -> None:
@@ -57,9 +52,16 @@ class ContentResponder:
                 return
             finally:
                 self._reading = False
-            self._send(ContentReply(content))
+            self._control.send(ContentReply(content))
 
         if not self._reading:
             self._reading = True
-            self._narrow()
-            self._run(reply)
+            self._capture.narrow_change_logs()
+            self._executor.submit(reply)
+
+    def _read(self, extents: Extents) -> Mapping[str, ContentReport]:
+        info, disks = self._domain.info, self._domain.disks
+        names, trackers = [*info.disks], disks.trackers if disks else {}
+        sources = {disk: volume.source for disk, volume in self._volumes.items()}
+        eras = {names[number]: tracker.read for number, tracker in trackers.items()}
+        return start_gate.read_content(self._records, info.uuid, sources, eras, extents)

@@ -33,7 +33,7 @@ class Tick(PrimaryEvent):
     last_contact_ns: int = 0  # when the secondary's last message arrived; 0: never
     sent: int = 0  # bytes that the secondary has confirmed since the engine started
     waiting_ns: int = 0  # age of the oldest buffered packet; 0: none is buffered
-    can_fence: bool = False  # the secondary's host may be fenced, and reconnecting to it has failed
+    lost_ns: int | None = None  # when the connection of the last message ended; None: it is open
     round_trip_ns: int = 0  # of the control link
 
 
@@ -196,11 +196,10 @@ class PeerShutdownRequested(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class PeerFenced(PrimaryEvent):
-    """The secondary's host is powered off, according to the operator or the fence."""
+    """The secondary's host is powered off. Result of FenceSecondary."""
 
-    later_term: int  # for the next engine: above any term that the secondary can have taken
-    last_contact_ns: int = 0  # as in Tick
-    proof: str = "confirmed by the operator"
+    last_contact_ns: int  # as in Tick
+    proof: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,14 +207,6 @@ class FenceFailed(PrimaryEvent):
     """The secondary's host was not fenced. Result of FenceSecondary."""
 
     error: str | None = None  # None: fencing was cancelled, for example because the secondary is reachable again
-
-
-@dataclass(frozen=True, slots=True)
-class PeerExitChecked(PrimaryEvent):
-    """Result of CheckPeerExit."""
-
-    exited: bool  # the secondary's process has certainly exited
-    detail: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,10 +278,10 @@ class HandoverDeclined(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverOverridden(PrimaryEvent):
-    """The operator takes the guest back from an unreachable secondary, with `standalone --force`."""
+class StandaloneForced(PrimaryEvent):
+    """The operator confirms that the secondary's host is powered off, and has not run the guest."""
 
-    later_term: int  # as in PeerFenced
+    last_contact_ns: int = 0  # as in Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -445,11 +436,6 @@ class SendEnd(Instruction):
 
     reason: EndReason
     disks: bool = False  # the secondary has all of the guest's disk writes
-
-
-@dataclass(frozen=True, slots=True)
-class CheckPeerExit(Instruction):
-    """Check whether the secondary's process has exited. Result: PeerExitChecked."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,17 +5,19 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+from checkpointd.ha.owner.arbiter import FailedOver, LaterTerm, SwitchedOver
 from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.problem import Problem
 
 
 class NextAction(Enum):
-    """What the process does after an engine has stopped. All actions but EXIT start another engine."""
+    """What the process does after an engine has stopped. All actions but LEAVE and EXIT start another engine."""
 
+    LEAVE = auto()  # exit without the toolstack's shutdown actions, because nothing may be started here
     EXIT = auto()
     RESIZE = auto()  # grow the guest's disks
-    NEW_TERM = auto()  # protect the same domain in `later_term`
+    NEW_TERM = auto()  # protect the same domain in a later term
     AWAIT_REBOOT = auto()  # wait for the guest's next domain
 
 
@@ -26,19 +28,17 @@ class ExitStatus:
     exit_code: int
     reason: Problem
     guest: EndReason | None = None  # why the guest has ended; None: it still exists. Set by the driver
-    later_term: int | None = None  # the term in which another engine is to protect the guest
+    decision: LaterTerm | FailedOver | SwitchedOver | None = None  # what has ended the term; None: it continues
     replicated: bool = False  # a replica may still exist
-    failed_over: bool = False  # the guest runs on the secondary, and stays paused here
-    switched_over: bool = False  # the secondary has started the guest after a handover, so its domain here is obsolete
-    pause_ns: int | None = None  # how long that switchover has stopped the guest; None: not known
+    pause_ns: int | None = None  # how long a switchover has stopped the guest; None: not known
     detached: bool = False  # the cluster's agent has ended the engine, and does all that follows
     resize: bool = False  # the engine was stopped in order to grow the guest's disks
     split_brain: Problem | None = None  # as described by the secondary
 
     def next_action(self, *, stop_requested: bool) -> NextAction:
-        if self.failed_over or self.switched_over or self.detached:
-            return NextAction.EXIT
-        if self.later_term is not None:
+        if isinstance(self.decision, FailedOver | SwitchedOver) or self.detached:
+            return NextAction.LEAVE
+        if isinstance(self.decision, LaterTerm):
             return NextAction.NEW_TERM
         # Exit code 1 only means that INVALIDATE got no reply.
         if self.resize and self.guest is None and self.exit_code <= 1 and not stop_requested:
@@ -48,17 +48,16 @@ class ExitStatus:
     @property
     def unprotected(self) -> Problem | None:
         """Why the next engine starts in the state `unprotected`. None: it starts in `connecting`."""
-        return self.reason if self.later_term is not None and not self.replicated else None
+        return self.reason if isinstance(self.decision, LaterTerm) and not self.replicated else None
 
     def apply_to(self, record: Ownership) -> Ownership:
         """Return the guest's ownership record, updated with this result."""
-        if self.switched_over:  # the secondary has every write
-            return replace(record.superseded(), unbuffered=False)
-        if self.failed_over:
-            return record.superseded()
         record = replace(record, conflict=self.split_brain or record.conflict)
-        if self.replicated:
-            return record.in_term(self.later_term or 0)
-        if self.later_term is not None:
-            return record.standalone(self.later_term, inherit=True)
-        return replace(record, replicated=False)
+        match self.decision:
+            case SwitchedOver():  # the secondary has every write
+                return replace(record.superseded(), unbuffered=False)
+            case FailedOver():
+                return record.superseded()
+            case LaterTerm(term):
+                return record.in_term(term) if self.replicated else record.standalone(term, inherit=True)
+        return record if self.replicated else replace(record, replicated=False)

@@ -10,7 +10,6 @@
     invalidating              disconnected  heartbeats or acks time out
     invalidating              connecting    the replica is invalidated; buffering ends
     any before stopping       connecting    the secondary has restarted, or requests a full sync
-    disconnected, connecting  unprotected   the secondary's process has exited (--on-peer-loss continue)
     protected                 handed-over   the last epoch of a switchover is acked, and the handover is stored
     handed-over               connecting    the secondary will never start the guest from that epoch
     handed-over               stopped       the guest runs on the secondary, SIGTERM, or an operator's override
@@ -20,12 +19,13 @@
     any                       stopped       no replica exists, the session is refused, or this host is lost
     disconnected, connecting  stopped       the secondary is fenced; another engine continues in a later term
 
+The machine changes no term and no owner. It reports to its arbiter (ha/owner/arbiter.py), and obeys the decision.
+
 Invariants enforced here (see docs/design/invariants.md):
 
 1. *Output commit.* `ReleaseOutput(n)` is issued only after the secondary has acked all of the epoch that closed n.
    Parts are acked in the order in which they were staged. `UnplugOutput` is issued only while no replica exists: the
-   secondary has invalidated it (`Invalidated`, `ReplicaRejected`), has exited (`PeerExitChecked`), or has restarted
-   without one (`HelloAcked`).
+   secondary has invalidated it (`Invalidated`, `ReplicaRejected`), or has restarted without one (`HelloAcked`).
 3. *No dirty page is lost.* The dirty bits of a part are cleared only at the ack of its epoch's final part. Every other
    outcome goes through `DiscardInFlight`, which marks the pages as pending again before an arena is reused. An arena is
    free only when its part is acked *and* delivered, because the sender reads it until then.
@@ -39,6 +39,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.states import PrimaryState
+from checkpointd.ha.owner.arbiter import FailedOver, HandedBack, LaterTerm, OwnerArbiter, OwnerReport, SwitchedOver
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
@@ -47,7 +49,6 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
 from checkpointd.primary.machine.output_delay import NetworkDiskDetector, OutputDelayLimit
-from checkpointd.primary.machine.peer_fencing import PeerFenceTimer
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import READY_TIMEOUT_NS, PendingHandover, PendingSwitchover, SwitchoverStep
@@ -67,7 +68,7 @@ if TYPE_CHECKING:
 # --peer-timeout is multiplied by this while the secondary has no epoch and no output is buffered. On a slow link, as
 # between hosts that have just booted, a full sync that is interrupted at every timeout might never complete.
 FULL_SYNC_TIMEOUT_FACTOR = 10
-# The same for a cluster's standby to accept a session while output is buffered. It covers one repeated HELLO.
+# The same for the secondary to accept a session while output is buffered. It covers one repeated HELLO.
 BLOCKED_CONNECT_TIMEOUT_FACTOR = 2
 # ns; the first and the longest delay before retrying a session that was refused because of the secondary's storage.
 FIRST_RETRY_NS = 1_000_000_000
@@ -111,6 +112,7 @@ class PrimaryMachine:
     def __init__(
         self,
         policy: PrimaryPolicy,
+        arbiter: OwnerArbiter,
         first_epoch: int,
         now: int,
         *,
@@ -125,13 +127,13 @@ class PrimaryMachine:
         `handed_over`: see Ownership; the machine then starts in the state `handed-over`.
         """
         self.policy = policy
+        self._arbiter = arbiter
         self.state = PrimaryState.UNPROTECTED if unprotected else PrimaryState.CONNECTING
         self.reason: Problem | None = unprotected or problems.WAITING_FOR_PEER  # why the machine is in this state
         self.acked_epoch: int | None = None  # cleared by a full sync, and when the secondary drops its replica
         self.output = OutputCommit(buffering=buffering, replicated=replicated)
         self.peer_up = False  # the secondary has accepted the session, and has not timed out since
-        # The agent should replace the standby: it has timed out, or accepts no session. Only for a managed guest.
-        self.peer_lost = False
+        self.peer_lost = False  # the secondary has timed out, or accepts no session
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
         self._term = term
@@ -140,7 +142,6 @@ class PrimaryMachine:
         self._in_flight = InFlightParts(policy.arenas)
         self._delay_limit = OutputDelayLimit()
         self._network_disk = NetworkDiskDetector()
-        self._fence_timer = PeerFenceTimer(policy.fence_delay_ns, now)
         self._invalidation: PendingInvalidation | None = None
         self._shutdown: PendingShutdown | None = None
         self._switchover: PendingSwitchover | None = None
@@ -154,7 +155,6 @@ class PrimaryMachine:
         # until an epoch is captured in a single checkpoint.
         self._alarmed: set[type[e.PrimaryEvent]] = set()
         self._hello_ns = now  # when the last HELLO was sent to resume the session
-        self._exit_check_ns = now  # when the last CheckPeerExit was issued
         self._retry_ns: int | None = None  # when to retry after a refusal with the code `storage`
         self._retry_after_ns = FIRST_RETRY_NS  # doubles with each such refusal; reset when a session starts
         # The time of the current event, and the instructions that result from it. Set by handle().
@@ -204,9 +204,10 @@ class PrimaryMachine:
         if self.state is PrimaryState.STOPPED:
             return []
         self._now, self._out = now, []
-        self._fence_timer.loop_ran(now)
         if isinstance(event, e.DetachRequested):
             self._exit(ExitStatus(0, problems.DETACHED, detached=True))
+        elif isinstance(event, e.PeerFenced | e.FenceFailed):
+            self._on_fence_done(event)
         elif self._handover is None:
             self._dispatch(event)
         else:
@@ -289,14 +290,8 @@ class PrimaryMachine:
             case e.PeerShutdownRequested():
                 request = e.SendInvalidate(problems.PEER_SHUTTING_DOWN)
                 self._invalidate(PendingInvalidation(request, problems.PEER_STOPPED))
-            case e.PeerFenced():
-                self._on_peer_fenced(event)
-            case e.FenceFailed(error):
-                if error and self.awaits_peer:
-                    self.reason = problems.fence_failed(error)
-                    self._alarm_once(event, self.reason)
-            case e.PeerExitChecked():
-                self._on_peer_exit_checked(event)
+            case e.StandaloneForced(last_contact_ns):
+                self._continue_alone(self._forced_term, last_contact_ns, "confirmed by the operator")
             case e.GuestEnded(reason):
                 self._on_guest_ended(reason)
             case e.Unprotectable(problem, exit_code, accepted) if self.state is not PrimaryState.STOPPING:
@@ -324,23 +319,20 @@ class PrimaryMachine:
             return
         if self._retry_ns is not None and self._now >= self._retry_ns:
             self._new_session(self.reason)
-        timed_out = self._check_heartbeat(event.last_contact_ns)
+        self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
         self._tick_switchover()
-        if self.state is PrimaryState.CONNECTING and self.policy.managed:
+        if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
             self._check_output_delay(event.waiting_ns)
-        must_fence = event.can_fence and self.awaits_peer and event.waiting_ns  # only if a client is waiting
-        if must_fence and self._fence_timer.start_attempt(self._now, event.last_contact_ns):
+        blocked = self.awaits_peer and event.waiting_ns > 0
+        report = OwnerReport(blocked, self._had_session, event.last_contact_ns, event.lost_ns)
+        if self._arbiter.must_fence(report, self._now):
             self._emit(e.FenceSecondary())
-        blocked = self.state is PrimaryState.CONNECTING and self.output.buffering
-        check_due = self._now - self._exit_check_ns > self.policy.exit_check_interval_ns
-        if timed_out and check_due and (blocked or self.state in INTERRUPTED):
-            self._check_peer_exit()
 
-    def _check_heartbeat(self, last_contact_ns: int) -> bool:
-        """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return. Return True after a timeout."""
+    def _check_heartbeat(self, last_contact_ns: int) -> None:
+        """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return."""
         age_ns, timeout_ns = self._now - last_contact_ns, self.policy.peer_timeout_ns
         if age_ns > timeout_ns:
             self._next.stall.suspend(self._now)
@@ -348,8 +340,7 @@ class PrimaryMachine:
         elif self.peer_up:
             self._next.stall.resume(self._now)
         factor = 1 if self.acked_epoch is not None or self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
-        timed_out = age_ns > timeout_ns * factor
-        if self.peer_up and timed_out:
+        if self.peer_up and age_ns > timeout_ns * factor:
             self._disconnect(problems.PEER_UNREACHABLE)
         elif (
             not self.peer_up
@@ -360,10 +351,9 @@ class PrimaryMachine:
         ):
             self._hello_ns = self._now
             self._emit(e.SendHello(resume=True))
-        return timed_out
 
     def _check_connecting(self, last_contact_ns: int) -> None:
-        """Report a standby that accepts no session. It gets more time while no client waits for it."""
+        """Report a secondary that accepts no session. It gets more time while no client waits for it."""
         factor = BLOCKED_CONNECT_TIMEOUT_FACTOR if self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
         waited_ns = self._now - max(self._connecting_ns, last_contact_ns)
         self.peer_lost |= self._retry_ns is not None or waited_ns > factor * self.policy.peer_timeout_ns
@@ -589,31 +579,28 @@ class PrimaryMachine:
         elif self.state in REPLICATING:
             self._enter(PrimaryState.DISCONNECTED, reason)
             self._emit(e.Alarm(problems.with_output_blocked(reason) if self.output.buffering else reason))
-            self._alarmed.discard(e.PeerExitChecked)
-            self._check_peer_exit()
 
-    def _check_peer_exit(self) -> None:
-        if self.policy.continue_on_peer_loss:
-            self._exit_check_ns = self._now
-            self._emit(e.CheckPeerExit())
+    def _on_fence_done(self, event: e.PeerFenced | e.FenceFailed) -> None:
+        decision = self._arbiter.on_fence_done(self._term, fenced=isinstance(event, e.PeerFenced))
+        match event:
+            case e.PeerFenced(last_contact_ns, proof) if decision:
+                self._continue_alone(decision, last_contact_ns, proof)
+            case e.FenceFailed(error) if error and self.awaits_peer:
+                self.reason = problems.fence_failed(error)
+                self._alarm_once(event, self.reason)
 
-    def _on_peer_exit_checked(self, event: e.PeerExitChecked) -> None:
-        if self.state not in (PrimaryState.CONNECTING, *INTERRUPTED) or not self.policy.continue_on_peer_loss:
-            return
-        if event.exited:
-            reason = problems.peer_exited(event.detail)
-            self._enter(PrimaryState.UNPROTECTED, reason)
-            self._unplug(reason)
-        else:
-            self._alarm_once(event, problems.peer_exit_unconfirmed(event.detail))
+    @property
+    def _forced_term(self) -> LaterTerm:
+        """The operator's decision, which overrides the arbiter."""
+        return LaterTerm(self._term + OVERRIDE_TERM_STEP)
 
-    def _on_peer_fenced(self, event: e.PeerFenced) -> None:
-        """Exit, unless the secondary has become reachable again. The next engine uses a later term, so that a replica
-        on a returning host is never promoted.
+    def _continue_alone(self, decision: LaterTerm, last_contact_ns: int, proof: str) -> None:
+        """Exit, unless the secondary has responded or the guest was handed over meanwhile. The next engine uses a later
+        term, so that a replica on a returning host is never promoted.
         """
-        if self._now - event.last_contact_ns > self.policy.peer_timeout_ns and self.awaits_peer:
+        if self._now - last_contact_ns > self.policy.peer_timeout_ns and self.awaits_peer:
             self.output.no_replica()
-            self._exit(ExitStatus(0, problems.peer_fenced(event.proof), later_term=event.later_term))
+            self._exit(ExitStatus(0, problems.peer_fenced(proof), decision=decision))
 
     # ------------------------------------------------------------ invalidation, followed by a new session
 
@@ -720,7 +707,7 @@ class PrimaryMachine:
 
     def _dispatch_handed_over(self, event: e.PrimaryEvent, handover: PendingHandover) -> None:
         """Ignore all that ends a session in other states. The secondary may have run the guest and replied to clients,
-        so neither a fence nor its exit allows this host to continue. INVALIDATE and END could destroy the only copy.
+        so not even a fence allows this host to continue. INVALIDATE and END could destroy the only copy.
         """
         match event:
             case e.Tick():
@@ -728,27 +715,32 @@ class PrimaryMachine:
             case e.HelloAcked():
                 self._had_session = True
                 self._send_request(handover)
-            case e.HandoverCompleted() | e.HandoverDeclined() if self.policy.managed:
-                pass  # only the record in etcd decides
             case e.HandoverPending(problem):
                 self.reason = problems.handed_over(handover.request.epoch, problem)
             case e.HandoverCompleted():
-                pause_ns = None if handover.stopped_ns is None else self._now - handover.stopped_ns
-                self._exit(ExitStatus(0, problems.switched_over(pause_ns), switched_over=True, pause_ns=pause_ns))
+                self._on_handover_reply(handover, None, started=True)
             case e.HandoverDeclined(problem):
+                self._on_handover_reply(handover, problem, started=False)
+            case e.StandaloneForced():
+                self._emit(e.UnpauseGuest())
+                self.output.no_replica()
+                self._exit(ExitStatus(0, problems.HANDOVER_OVERRIDDEN, decision=self._forced_term))
+            case e.GuestEnded(EndReason.HOST_LOST):
+                self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))
+            case e.StopRequested(resize=False):
+                self._exit(ExitStatus(1, problems.HANDOVER_UNRESOLVED))
+
+    def _on_handover_reply(self, handover: PendingHandover, problem: Problem | None, *, started: bool) -> None:
+        match decision := self._arbiter.on_handover_reply(started=started):
+            case SwitchedOver():
+                pause_ns = None if handover.stopped_ns is None else self._now - handover.stopped_ns
+                self._exit(ExitStatus(0, problems.switched_over(pause_ns), decision=decision, pause_ns=pause_ns))
+            case HandedBack():
                 self._emit(e.UnpauseGuest())
                 self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused
                 cause = problems.handover_declined(problem)
                 self._report_failed_switchover(cause)
                 self._new_session(cause)
-            case e.HandoverOverridden(later_term):
-                self._emit(e.UnpauseGuest())
-                self.output.no_replica()
-                self._exit(ExitStatus(0, problems.HANDOVER_OVERRIDDEN, later_term=later_term))
-            case e.GuestEnded(EndReason.HOST_LOST):
-                self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))
-            case e.StopRequested(resize=False):
-                self._exit(ExitStatus(1, problems.HANDOVER_UNRESOLVED))
 
     # ------------------------------------------------------------ shutdown
 
@@ -805,13 +797,12 @@ class PrimaryMachine:
         return self._next.phase is CapturePhase.DRAIN and self._next.drained and not self.in_flight
 
     def _on_refused(self, event: e.RefusedReceived) -> None:
-        """Exit. Pause the guest only if the secondary's term is later: otherwise this may be the only running copy."""
-        in_pair = not self.policy.managed  # in a cluster, no reply changes the term or the owner
-        if in_pair and event.code == "returned" and self._shutdown is None:
-            self._exit(ExitStatus(0, problems.LATER_TERM, later_term=event.term + 1))
-        elif in_pair and event.code in ("active", "term") and event.term > self._term:
+        decision = self._arbiter.on_refused(self._term, event.code, event.term)
+        if isinstance(decision, LaterTerm) and self._shutdown is None:
+            self._exit(ExitStatus(0, problems.LATER_TERM, decision=decision))
+        elif isinstance(decision, FailedOver):
             self._emit(e.PauseGuest())
-            self._exit(ExitStatus(RefusedError.exit_code, problems.failed_over(event.text), failed_over=True))
+            self._exit(ExitStatus(RefusedError.exit_code, problems.failed_over(event.text), decision=decision))
         else:
             reason = problems.refused(event.text, running=not self._end_sent, blocked=self.output.buffering)
             if event.code == RefusalCode.SPLIT_BRAIN:
@@ -845,7 +836,7 @@ class PrimaryMachine:
         self._handover = None
         if state is not self.state:
             self._connecting_ns = self._now
-            self.peer_lost = self.policy.managed and state is PrimaryState.DISCONNECTED
+            self.peer_lost = state is PrimaryState.DISCONNECTED
         self.state = state
         self.reason = reason
         self._retry_ns = None

@@ -31,19 +31,15 @@ class PrimaryPolicy:
     arena_pages: int  # capacity of one arena
     ram_pages: int
     output_depth: int  # how many closed epochs the output buffer can distinguish
-    continue_on_peer_loss: bool  # --on-peer-loss continue or fence
     peer_timeout_ns: int
     ack_timeout_ns: int
     stall_timeout_ns: int
     max_output_delay_ns: int  # 0: unlimited
     max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
-    managed: bool = False  # the guest belongs to a cluster, whose agents decide all terms
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
-    fence_delay_ns: int = 0  # from the last contact to the fence: --peer-timeout plus --fence-delay
     invalidate_timeout_ns: int = INVALIDATE_TIMEOUT_NS
     retry_interval_ns: int = 500_000_000  # for unanswered requests, which a broken connection may have lost
-    exit_check_interval_ns: int = 5_000_000_000  # between two CheckPeerExit, each of which may block the loop for 1 s
 
     @property
     def buffered_suspend_timeout_ns(self) -> int | None:
@@ -58,17 +54,13 @@ class PrimaryPolicy:
         return self if min_ns <= self.peer_timeout_ns else replace(self, peer_timeout_ns=min_ns)
 
 
-def primary_policy(
-    options: PrimaryOptions, domain: Domain, arena_pages: int, *, managed: bool = False
-) -> PrimaryPolicy:
+def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) -> PrimaryPolicy:
     return PrimaryPolicy(
-        managed=managed,
         interval=interval_policy(options),
         arenas=CHECKPOINT_BUFFERS,
         arena_pages=arena_pages,
         ram_pages=domain.info.ram_pages,
         output_depth=domain.output.depth,
-        continue_on_peer_loss=options.on_peer_loss != "block",
         peer_timeout_ns=options.peer_timeout,
         ack_timeout_ns=options.ack_timeout,
         stall_timeout_ns=options.stall_timeout,
@@ -76,7 +68,6 @@ def primary_policy(
         max_precopy_iterations=options.max_precopy_iterations,
         disks=domain.disks is not None,
         buffers_output=domain.output.table is not None,
-        fence_delay_ns=options.peer_timeout + options.fence_delay,
         invalidate_timeout_ns=INVALIDATE_TIMEOUT_NS,
     )
 

@@ -188,23 +188,6 @@ def peer_timeout_raised(round_trip_ns: int, timeout_ns: int) -> Problem:
     )
 
 
-def peer_exited(detail: str) -> Problem:
-    consequence = "The guest continues unprotected (--on-peer-loss continue)."
-    return _caused("peer-exited", "The secondary has exited", detail, consequence, "Start the secondary.")
-
-
-def peer_exit_unconfirmed(detail: str) -> Problem:
-    consequence = "Network output stays blocked."
-    return _caused(
-        "peer-exit-unconfirmed",
-        "The secondary may still be running",
-        detail,
-        consequence,
-        "Start the secondary, or repair the link. If its host is lost, see `checkpointd runbook "
-        "peer-exit-unconfirmed`.",
-    )
-
-
 def fence_failed(cause: str) -> Problem:
     consequence = "Network output stays blocked, and fencing will be retried."
     return _caused(

@@ -58,7 +58,7 @@ class OutputCommit:
         self.buffering = self.replicated = True
 
     def no_replica(self) -> None:
-        """Record that the secondary has invalidated its replica, has exited, or has restarted without one."""
+        """Record that the secondary has invalidated its replica, is powered off, or has restarted without one."""
         self.replicated = False
 
     def unplug(self, reason: Problem) -> UnplugOutput:

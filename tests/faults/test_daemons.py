@@ -332,26 +332,6 @@ def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
     assert site.client("writer").set("key", "value").version == 1  # from the buffered reply
 
 
-def test_secondary_loss_with_continue_policy_releases_output(site: Site) -> None:
-    """A heartbeat timeout is not enough. Output is released only once the secondary's process is known to be dead."""
-    primary, secondary = site.protect("--on-peer-loss", "continue")
-    stop_process(secondary.pid)
-    expire(primary, "disconnected")
-    site.send("writer 1 set key value")
-    until(lambda: site.view().buffered, "a buffered reply")
-    assert site.view().buffering
-    primary.catch_up()
-    assert "unprotected" not in " ".join(primary.notifications)
-    secondary.kill()
-    expire(primary, "unprotected")
-    assert site.client("writer").set("key", "value").version == 1
-    assert not site.view().buffering
-    since = primary.catch_up()
-    site.rig.secondary(*QUICK).ready()
-    primary.state("protected", since=since)
-    until(lambda: site.view().buffering, "output buffering")
-
-
 @pytest.mark.slow
 def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> None:
     """A frozen secondary receives no heartbeats, which proves nothing about the primary. The session must continue."""

@@ -11,6 +11,7 @@ import time
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -341,14 +342,8 @@ def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
 
 def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:
     """For example, the state directory is full. If the heartbeats just stopped, the secondary would fence the host."""
-    full: list[bool] = []
-
-    def reserve(epoch: int) -> None:
-        if full:
-            raise StateError("no space left")
-
-    guest, secondary, engine = pair.protected(reserve=reserve)
-    full.append(True)
+    guest, secondary, engine = pair.protected()
+    engine.service._checkpointer._epochs = Mock(reserve=Mock(side_effect=StateError("no space left")))
     until(lambda: engine.thread.over, "the engine's exit")
     assert engine.thread.ending is not None, engine.thread.error
     assert engine.thread.ending.exit_code == ProtectionLostError.exit_code

@@ -58,7 +58,7 @@ def observe(status: GuestStatus, metrics: Metrics) -> Observation:
 class Transition:
     """Observes the next state change of a driver."""
 
-    def __init__(self, service: Any, driver: Any, machine: Any, read: Callable[[], Observation]) -> None:
+    def __init__(self, observer: Any, driver: Any, machine: Any, read: Callable[[], Observation]) -> None:
         self.before = read()
         self.during: list[Observation] = []  # before and after each instruction
         self.reported: list[tuple[StateChange, Observation]] = []  # within `on_state`
@@ -75,13 +75,13 @@ class Transition:
             return result
 
         driver._execute = observed
-        service.on_state = lambda change: self.reported.append((change, read()))
+        observer.on_state = lambda change: self.reported.append((change, read()))
 
 
 def primary_ends_protection(pair: Pair) -> Transition:
     _, _, engine = pair.protected(interval=100 * MS)
     service = engine.service
-    transition = Transition(service, service, engine.machine, lambda: observe(service.status(), engine.metrics))
+    transition = Transition(engine, service, engine.machine, lambda: observe(service.status(), engine.metrics))
     service._events.put(e.Unprotectable(FAULT))
     engine.thread.join()
     return transition

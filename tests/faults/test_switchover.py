@@ -98,7 +98,7 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
         secondary.wait()
         assert primary.stop() == 1
         if restart:
-            primary = source.protect(target, "--on-peer-loss", "continue")
+            primary = source.protect(target, "--on-peer-loss", "fence", "--fence-command", "true")
             primary.state("handed-over")
             clock_of(primary).advance()
         assert source.command("standalone", NAME)[0] == UsageError.exit_code

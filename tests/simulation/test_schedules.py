@@ -17,7 +17,7 @@ EXPECTED = {
     "pair": (
         *(f"fence {outcome}" for outcome in ("confirmed", "failed", "cancelled", "timed out")),
         *(f"guest {event}" for event in ("boots", "resumes from the replica", "unpaused", "destroyed")),
-        *("(peer-fenced)", "(peer-exited)", "(engine-lost)", "start refused", "a write of the record fails"),
+        *("(peer-fenced)", "(engine-lost)", "start refused", "a write of the record fails"),
     ),
     "cluster": tuple(f"({cause})" for cause in Cause if cause not in (Cause.PROTECT, Cause.FORCED)),
 }

@@ -55,7 +55,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.machine.LAST_WRITES_NS": _DAY_NS,
     "checkpointd.primary.machine.machine.READY_TIMEOUT_NS": _DAY_NS,
     "checkpointd.primary.machine.output_delay.PROMPT_SUSPEND_NS": _DAY_NS,
-    "checkpointd.primary.machine.peer_fencing.STALL_NS": _DAY_NS,
+    "checkpointd.ha.owner.pair.STALL_NS": _DAY_NS,
     "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS": ON_REQUEST_NS,
     "checkpointd.secondary.guest.colo_driver.SWITCHOVER_DELAY_NS": _DAY_NS,

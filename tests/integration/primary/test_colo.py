@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from checkpointd.daemon.status import ColoStatus
+from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
@@ -138,5 +139,5 @@ def test_switchover_leaves_colo_and_moves_the_guest(pair: Pair) -> None:
     engine.service.switchover()
     engine.thread.join()
     assert engine.thread.ending is not None
-    assert engine.thread.ending.switched_over
+    assert engine.thread.ending.decision == SwitchedOver()
     assert colo(engine).mode == "remus"

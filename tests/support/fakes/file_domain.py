@@ -27,6 +27,7 @@ from checkpointd.hypervisor.xen.recovery import engine_state, machine, superviso
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainState
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.native.library import lib
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify, start_time
 from checkpointd.util.spawn import module_command
@@ -131,7 +132,7 @@ def engine(directory: Path, run_dir: Path, timeout: float) -> None:
                 case ["peer", host, port, key, public, secret, session]:
                     endpoint = Endpoint(host, key.encode(), int(port))
                     pair = KeyPair(public.encode(), secret.encode())
-                    handle.set_peer(PeerEndpoint(int(session), 1, endpoint, pair))
+                    handle.set_peer(PeerEndpoint(int(session), 1, ArbiterKind.PAIR, endpoint, pair))
                     reply("ok")
                 case ["output", name]:  # redirect what the guest sends on this interface through the engine
                     path = state.path_of(run_dir, DOMID)

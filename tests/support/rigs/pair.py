@@ -14,20 +14,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
+from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import ListenAddress, SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.ha import start_gate
-from checkpointd.ha.fencing.process import ProcessFence
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import PeerAddress
-from checkpointd.ha.store import DaemonLock
+from checkpointd.ha.store import DaemonLock, EpochAllocator
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
@@ -38,9 +38,10 @@ from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
-from checkpointd.primary.disk.content import read_content
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.peer import SecondaryLinks
+from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.service import PrimaryService
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.machine import SecondaryState
@@ -52,7 +53,6 @@ from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import BytesLike, Header, Kind
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.mirror_client import MirrorLink
 from checkpointd.wire.sockets import Endpoint, new_context
 from deploy.demos.ports import free_port
 from deploy.demos.proof import ProofResult, Snapshot
@@ -385,6 +385,14 @@ class Secondary:
             raise self.thread.error
 
 
+@dataclass(frozen=True)
+class GatedLinks(SecondaryLinks):
+    gate: Gate
+
+    def bulk(self, control: ControlLink) -> Gate:
+        return self.gate
+
+
 class Engine:
     """A PrimaryService in a thread, attached to one guest."""
 
@@ -396,11 +404,10 @@ class Engine:
         *,
         tap: Callable[[Table], object] | None = None,
         info: DomainInfo | None = None,
-        reserve: Callable[[int], None] = lambda epoch: None,  # no test uses up a block
         **options: Any,
     ) -> None:
-        """`tap` may replace functions of the native table, `info` the guest's description, `reserve` gets each epoch
-        before it is taken; `options` are PrimaryOptions'.
+        """`tap` may replace functions of the native table, `info` the guest's description; `options` are
+        PrimaryOptions'.
         """
         self._guest = guest
         self._stack = ExitStack()
@@ -435,7 +442,6 @@ class Engine:
                 guest.info.uuid,
                 lambda old: start_gate.adopted(old, domain.info, volumes).protected_by(address, domain.info.disks),
             )
-            block = records.reserve_epochs(guest.info.uuid)
             self.gate = Gate(context, endpoint, own)
             self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(PrimaryState))
             self.clock = SkippingClock(step_ns=EXPIRY_NS)  # in one step, because a tick may wait for a stopped guest
@@ -449,34 +455,17 @@ class Engine:
                 ),
                 Tapped(domain, self._table.address if tap else domain.table, info or domain.info),
                 volumes=opened,
-                read_content=partial(read_content, records, domain, opened),
-                term=record.term,
-                generations=record.generations,
-                first_epoch=block.start,
-                replicated=block.start > 1,
-                reserve=reserve,
-                store_split_brain=lambda problem: records.update(guest.info.uuid, lambda old: old.diverged(problem)),
-                store_handover=lambda epoch: records.update(
-                    guest.info.uuid, lambda old: replace(old, handed_over=epoch)
-                ),
-                control=lambda deliver, fatal: ControlLink(
-                    context,
-                    endpoint,
-                    own,
-                    heartbeat_s=chosen["heartbeat"] / 1e9,
-                    deliver=deliver,
-                    on_error=fatal,
-                    on_fatal=fatal,
-                    clock=self.clock,
-                ),
-                bulk=lambda control: self.gate,
-                mirror=partial(MirrorLink.connect, context, endpoint, own),
-                watch=ProcessFence,
+                record=EngineRecord(records, domain.info, PairOwnerArbiter()),
+                stored=record,
+                epochs=EpochAllocator(records, guest.info.uuid),
+                links=GatedLinks(context, endpoint, own, self.gate),
+                observer=self,
+                replicated=record.next_epoch > 1,
                 clock=self.clock,
                 metrics=self.metrics,
             )
             self.states: list[str] = []
-            self.service.on_state = lambda change: self.states.append(change.state)
+            self.service._control._on_error = self.service._events.put  # a malformed message fails the test
             self._between = threading.Lock()
             self._taken_at = -1  # the loop's progress counter at the last checkpoint
             self._take = self.service._memory.take
@@ -487,6 +476,15 @@ class Engine:
             self.thread = _Thread("engine", self.service.run)
             self.thread.start()
             self._stack = stack.pop_all()
+
+    def on_state(self, change: StateChange) -> None:
+        self.states.append(change.state)
+
+    def on_colo_event(self, change: StateChange) -> None:
+        pass
+
+    def on_progress(self, copied: int, total: int) -> None:
+        pass
 
     def _iterate(self) -> None:
         self._run_once()

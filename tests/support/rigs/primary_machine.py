@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from checkpointd.ha.owner.arbiter import OwnerArbiter
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.policy import PrimaryPolicy
@@ -21,7 +23,6 @@ BASE = PrimaryPolicy(
     arena_pages=ARENA_PAGES,
     ram_pages=PAGES,
     output_depth=8,
-    continue_on_peer_loss=False,
     peer_timeout_ns=1000 * MS,
     ack_timeout_ns=5000 * MS,
     stall_timeout_ns=60_000 * MS,
@@ -30,15 +31,15 @@ BASE = PrimaryPolicy(
 )
 
 
-def welcomed(**changes: Any) -> p.PrimaryMachine:
-    machine = p.PrimaryMachine(replace(BASE, **changes), 1, 0)
+def welcomed(arbiter: OwnerArbiter | None = None, **changes: Any) -> p.PrimaryMachine:
+    machine = p.PrimaryMachine(replace(BASE, **changes), arbiter or PairOwnerArbiter(), 1, 0)
     machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)
     return machine
 
 
-def protected(**changes: Any) -> p.PrimaryMachine:
+def protected(arbiter: OwnerArbiter | None = None, **changes: Any) -> p.PrimaryMachine:
     """A machine that has just had its first epoch acked."""
-    machine = welcomed(**changes)
+    machine = welcomed(arbiter, **changes)
     if machine.policy.disks:  # the disks are already in sync
         machine.handle(e.Staged(0, 0), 0)
     steps = machine.handle(e.Staged(0, 0, 0), 0)

@@ -35,10 +35,9 @@ def promote_before_the_fence_is_confirmed(patch: pytest.MonkeyPatch) -> None:
 
 
 def release_output_when_the_secondary_times_out(patch: pytest.MonkeyPatch) -> None:
-    original = PrimaryMachine._on_peer_exit_checked
-    patch.setattr(
-        PrimaryMachine, "_on_peer_exit_checked", lambda self, event: original(self, replace(event, exited=True))
-    )
+    """The primary continues alone, although its fence has failed."""
+    original = PrimaryMachine._on_fence_done
+    patch.setattr(PrimaryMachine, "_on_fence_done", lambda self, _: original(self, e.PeerFenced(0, "assumed")))
 
 
 def release_output_before_the_ack(patch: pytest.MonkeyPatch) -> None:

@@ -42,7 +42,6 @@ from tests.support.simulation.host import UUID, Domain, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.world import STABLE, World
 
-PRIMARY_POLICY = replace(primary.POLICY, managed=True)
 LATE_WRITES = 17.0  # s until a shutdown is recorded in etcd, after the longest delay that a schedule injects
 ENGINE_STATES = {PrimaryState.PROTECTED: EngineState.PROTECTED, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
 REPLICA_STATES = {state.value: state for state in ReplicaState}
@@ -262,7 +261,7 @@ class ClusterHost(Host):
                 self.update(Ownership.left_cluster)
             case a.StartEngine() if domain and not engine:
                 assert self.record.peer is not None, "the record names a standby"
-                self.engine = primary.Engine(self, PRIMARY_POLICY, self.record.peer)
+                self.engine = primary.Engine(self, self.record.peer)
             case a.StopEngine() if engine:
                 self.frozen.discard("engine")
                 engine.detach()

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from checkpointd.ha.fencing.base import FenceResult, NoFence
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, FailoverPhase, FailoverRecord, Ownership, PeerAddress
-from checkpointd.primary.fencer import RECONNECT_NS
+from checkpointd.ha.owner.arbiter import SwitchedOver
+from checkpointd.ha.owner.pair import PairOwnerArbiter
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
-from checkpointd.primary.machine.policy import PrimaryPolicy
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -44,7 +44,7 @@ class Pair(World):
     def __init__(self, seed: int = 0) -> None:
         super().__init__(seed)
         self.hosts = [PairHost(self, name) for name in "ab"]
-        self.on_peer_loss = "block"
+        self.fence_delay_ns: int | None = None  # of the primaries; None: --on-peer-loss block
         self.start()
 
     def host(self, name: str) -> PairHost:
@@ -59,11 +59,11 @@ class Pair(World):
     def execute(self, words: list[str]) -> None:
         host = self.host
         match words:
-            case ["on-peer-loss", "block" | "continue" | "fence" as policy]:
-                self.on_peer_loss = policy
+            case ["on-peer-loss", "block" | "fence" as policy]:
+                self.fence_delay_ns = FENCE_DELAY_NS if policy == "fence" else None
                 for each in self.hosts:
                     if each.engine:
-                        each.engine.machine.policy = self.primary_policy()
+                        cast("PairOwnerArbiter", each.engine.arbiter)._fence_delay_ns = self.fence_delay_ns
             case ["fence-of", name, "works" | "fails" | "hangs" as condition]:
                 host(name).switch.condition, host(name).switch.delay = condition, SWITCHING
             case ["fence-of", name, "takes", seconds]:
@@ -80,10 +80,6 @@ class Pair(World):
                 host(name).force_failover()
             case _:
                 super().execute(words)
-
-    def primary_policy(self) -> PrimaryPolicy:
-        continues = self.on_peer_loss != "block"
-        return replace(primary.POLICY, continue_on_peer_loss=continues, fence_delay_ns=FENCE_DELAY_NS)
 
     def repair(self) -> None:
         super().repair()
@@ -173,8 +169,9 @@ class PairHost(Host):
 
     def force_standalone(self) -> None:
         """Run `standalone --force` for a running primary, if its assertion is true."""
-        if self.engine and not self.engine.is_frozen and not self.other.powered:
-            self.request(e.PeerFenced(self.engine.term + OVERRIDE_TERM_STEP, self.engine.contact_ns))
+        engine = self.engine
+        if engine and not (engine.is_frozen or self.other.powered or engine.machine.state is PrimaryState.HANDED_OVER):
+            self.request(e.StandaloneForced(engine.contact_ns))
 
     def force_failover(self) -> None:
         """Run `failover --force` for a replica of memory, if its assertion is true."""
@@ -188,21 +185,12 @@ class PairEngine(primary.Engine):
     host: PairHost
 
     def __init__(self, host: PairHost, unprotected: Problem | None) -> None:
-        super().__init__(host, host.world.primary_policy(), PeerAddress(host.other.name, 1), unprotected)
-        self._fencing = False
-
-    def can_fence(self) -> bool:
-        enabled = self.host.world.on_peer_loss == "fence" and self.peer_process is not None and not self._fencing
-        return enabled and self.lost_ns is not None and self.loop.now - self.lost_ns >= RECONNECT_NS
+        super().__init__(host, PeerAddress(host.other.name, 1), unprotected, host.world.fence_delay_ns)
 
     def execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:
-            case e.CheckPeerExit():
-                # `continue` is for daemons on one machine. Between two machines, an exit is never visible.
-                visible, process = self.host.world.on_peer_loss == "continue", self.peer_process
-                return e.PeerExitChecked(visible and process is not None and not process.alive, "checked")
             case e.FenceSecondary():
-                self._fencing, contact_ns = True, self.contact_ns
+                contact_ns = self.contact_ns
                 Thread(self).submit(lambda: self._fence(contact_ns))
                 return None
         return super().execute(step)
@@ -211,8 +199,7 @@ class PairEngine(primary.Engine):
         result = FenceResult(False, "cancelled")
         if self.contact_ns == contact_ns:
             result = yield from self.host.other.switch.fence(self.host, lambda: self.contact_ns != contact_ns)
-        self._fencing = False
-        fenced = e.PeerFenced(self.term + OVERRIDE_TERM_STEP, self.contact_ns, result.detail)
+        fenced = e.PeerFenced(self.contact_ns, result.detail)
         self.handle(fenced if result.fenced else e.FenceFailed(result.detail))
 
     def crash(self) -> None:
@@ -221,14 +208,15 @@ class PairEngine(primary.Engine):
 
     def on_exit(self, status: ExitStatus) -> None:
         host, action = self.host, status.next_action(stop_requested=False)
-        if status.switched_over:
+        if status.decision == SwitchedOver():
             host.destroy_domain()
         if self.store_exit(status) and action is NextAction.NEW_TERM:
             host.start_primary(status.unprotected)
             return
-        if action is NextAction.EXIT:
+        exits = action in (NextAction.LEAVE, NextAction.EXIT)
+        if exits:
             self.loop.publish(f"{host}: primary exits with {status.exit_code}")
-        if action is not NextAction.EXIT or status.exit_code not in FINAL_EXIT_CODES:
+        if not exits or status.exit_code not in FINAL_EXIT_CODES:
             host.restart_primary()
 
 

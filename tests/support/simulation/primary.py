@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from checkpointd.ha import start_gate
+from checkpointd.ha.owner.arbiter import FailedOver
+from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
-from checkpointd.primary.machine.policy import PrimaryPolicy
 from checkpointd.primary.machine.scheduler import Fixed
-from checkpointd.primary.managed import cluster_term
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
@@ -73,7 +73,7 @@ class Engine(Process):
     """Protects the host's domain. An epoch is a single part, and a full sync takes one epoch."""
 
     def __init__(
-        self, host: Host, policy: PrimaryPolicy, peer: PeerAddress, unprotected: Problem | None = None
+        self, host: Host, peer: PeerAddress, unprotected: Problem | None = None, fence_delay_ns: int | None = None
     ) -> None:
         """Attach as _protect() in primary/main.py does. Raises StateError."""
         super().__init__(host.world, "engine", host.frozen)
@@ -85,8 +85,10 @@ class Engine(Process):
         if unprotected:
             host.unblock(domain)
         self.host, self.domain, self.term = host, domain, host.record.term
+        self.arbiter = owner_arbiter(before.arbiter, before.term, fence_delay_ns)
         self.machine = PrimaryMachine(
-            policy,
+            POLICY,
+            self.arbiter,
             host.store.reserve_epochs(UUID).start,
             self.loop.now,
             buffering=domain.buffering,
@@ -114,10 +116,7 @@ class Engine(Process):
             self._send_hello_if_due()
             self._send(HEARTBEAT)
         waiting_ns = int(len(self.domain.buffer) * TICK * SECOND)
-        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.can_fence()))
-
-    def can_fence(self) -> bool:
-        return False
+        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns))
 
     # ------------------------------------------------------------ the session, as in wire/session.py
 
@@ -275,10 +274,10 @@ class Engine(Process):
         self.store_exit(status)
 
     def store_exit(self, status: ExitStatus) -> bool:
-        """Update the record as _store_exit() in primary/main.py does. Return False if the write fails."""
+        """Update the record as EngineRecord.store_exit() does. Return False if the write fails."""
 
         def updated(record: Ownership) -> Ownership:
-            current = (record.domain, cluster_term(record)) == (self._record.domain, cluster_term(self._record))
+            current = record.domain == self._record.domain and not self.arbiter.has_ended(record)
             return status.apply_to(record) if current else record
 
         try:
@@ -298,12 +297,12 @@ class Supervisor(Process):
     def __init__(self, engine: Engine, message: m.EngineLost | m.Invalidate | m.End) -> None:
         super().__init__(engine.loop, "supervisor", engine.host.frozen)
         self._host, self._domain, self._hello, self._message = engine.host, engine.domain, engine._hello, message
-        self._cluster_term = cluster_term(engine._record)
+        self._arbiter = engine.arbiter
         self._connection = Connection(engine.host, self, engine._connection.address, self._receive)
 
     def _is_replaced(self) -> bool:
         host = self._host
-        return bool(host.engine) or host.supervisor is not self or cluster_term(host.record) != self._cluster_term
+        return bool(host.engine) or host.supervisor is not self or self._arbiter.has_ended(host.record)
 
     def tick(self) -> None:
         if self._is_replaced():
@@ -315,10 +314,13 @@ class Supervisor(Process):
         self._connection.send(self._hello, self._message)
 
     def _receive(self, _session: int, message: object) -> None:
-        if self._is_replaced() or not isinstance(message, m.Refused | m.Invalidated):
+        if self._is_replaced():
             return
-        self.alive = False
-        if isinstance(message, m.Refused):
-            self._host.pause(self._domain)
-        elif isinstance(self._message, m.Invalidate):
-            self._host.unblock(self._domain)
+        match message:
+            case m.Refused(_, term, code) if self._arbiter.on_refused(self._hello.term, code, term) == FailedOver():
+                self.alive = False
+                self._host.pause(self._domain)
+            case m.Invalidated():
+                self.alive = False
+                if isinstance(self._message, m.Invalidate):
+                    self._host.unblock(self._domain)

@@ -78,7 +78,7 @@ class Mode:
 
 
 MODES = {
-    "pair": Mode(Pair, SHARED + PAIR, ("on-peer-loss block", "on-peer-loss continue", "on-peer-loss fence")),
+    "pair": Mode(Pair, SHARED + PAIR, ("on-peer-loss block", "on-peer-loss fence")),
     "cluster": Mode(Cluster, SHARED + CLUSTER),
 }
 

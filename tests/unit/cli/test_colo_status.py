@@ -13,7 +13,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import ColoStatus, GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryVmStatus
 from checkpointd.primary.colo import problems
-from checkpointd.primary.colo.history import events
+from checkpointd.primary.colo_driver import history_events
 from checkpointd.secondary.machine.problems import secondary_vm_lost
 
 MS = 1_000_000
@@ -108,6 +108,7 @@ def test_history_has_each_change_once_also_in_a_cluster(
     before: ColoStatus, after: ColoStatus, expected: list[str]
 ) -> None:
     changes = [
-        ("alpha", StateChange("primary", "web", "1", e.before, e.state, e.reason)) for e in events(before, after)
+        ("alpha", StateChange("primary", "web", "1", e.before, e.state, e.reason))
+        for e in history_events(before, after)
     ]
     assert [f"{change.before} {change.state}" for _, change in history.essential(changes)] == expected

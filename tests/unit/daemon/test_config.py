@@ -209,7 +209,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         f"{file}:8: no-metrics must be true or false, not 'yes'",
         f"{file}:7: audit-pages: -1 is not between 0 and 1024",
         "CHECKPOINTD_DELTA_CACHE: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
-        "--on-peer-loss: 'pray' is not one of block, continue, fence",
+        "--on-peer-loss: 'pray' is not one of block, fence",
         "GUEST, --domid, --uuid: no guest was specified. Give its name, domain ID or UUID",
     ]
 

@@ -24,7 +24,6 @@ UNCHANGED = {
     "hypervisor.xen.toolstack.lifecycle.MONITOR_TIMEOUT": "its tests pass a clock",
     "hypervisor.xen.toolstack.requirements.OVS_TIMEOUT": "ovs-vsctl applies it, and the tests have a fake",
     "primary.disk.checksums.REQUEST_TIMEOUT": "the request is repeated",
-    "primary.peer.EXIT_CHECK_TIMEOUT": "always expires while the secondary runs; the check is repeated",
     "primary.service.FLUSH_TIMEOUT": "always expires if the stop has discarded an epoch; the next resync is larger",
     "primary.watchdog.EXIT_GRACE": "a delay, which always passes",
     "secondary.service.MIN_TICKS_PER_TIMEOUT": "a count",

@@ -39,21 +39,16 @@ class Site:
         self.peer = SimpleNamespace(hello_ack=HELLO_ACK)
         self.results: SimpleQueue[e.PrimaryEvent] = SimpleQueue()
         options = PrimaryOptions(
-            domid=4,
-            fence_timeout=60 * S,
-            on_peer_loss="fence" if command else "continue",
-            fence_command=command or WORKS,
-            fence_check=check,
+            domid=4, fence_timeout=60 * S, on_peer_loss="fence", fence_command=command, fence_check=check
         )
-        self.fence = SecondaryFencer(options, INFO, 3, cast("Any", self.peer), cast("Any", self.link), self.results.put)
+        self.fence = SecondaryFencer(options, INFO, cast("Any", self.peer), cast("Any", self.link), self.results.put)
 
 
-def test_fence_success_reports_target_and_later_term() -> None:
+def test_fence_success_reports_target() -> None:
     site = Site(*WORKS)
     site.fence.start()
     fenced = site.results.get(timeout=30)
     assert isinstance(fenced, e.PeerFenced)
-    assert fenced.later_term == 5
     assert fenced.last_contact_ns == site.link.last_received_ns
     assert fenced.proof.endswith(": 192.0.2.2 b0 ()")
 
@@ -89,25 +84,11 @@ def test_fence_peer_responds_during_command_is_cancelled(tmp_path: Path) -> None
     assert site.results.get(timeout=TIMEOUT) == e.FenceFailed()
 
 
-def test_can_fence_is_false_until_reconnecting_has_failed() -> None:
-    """A running secondary replies on the next connection."""
+def test_fence_after_reconnection_is_cancelled() -> None:
     site = Site(*WORKS)
-    assert site.fence.can_fence()
-    site.link.lost_ns = time.monotonic_ns() + 3600 * S
-    assert not site.fence.can_fence()
     site.link.lost_ns = None
-    assert not site.fence.can_fence()
-
-
-def test_can_fence_without_on_peer_loss_fence_is_false() -> None:
-    assert not Site().fence.can_fence()
-
-
-def test_can_fence_before_first_session_is_false() -> None:
-    """The host may have booted during a partition, after the secondary had fenced it."""
-    site = Site(*WORKS)
-    site.peer.hello_ack = None
-    assert not site.fence.can_fence()
+    site.fence.start()
+    assert site.results.get(timeout=TIMEOUT) == e.FenceFailed()
 
 
 def checked(site: Site, now_ns: int) -> str:

@@ -15,11 +15,14 @@ import pytest
 
 from checkpointd.daemon import lifecycle, registry, requests
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.options import SecondaryAddress
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
+from checkpointd.primary.record import EngineRecord
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.util.problem import Problem, ProblemCode
@@ -153,15 +156,15 @@ def attached(tmp_path: Path, *unsafe: Problem, before: Ownership | None = None) 
     if before is not None:
         records.update(UUID, lambda _: before)
     options = PrimaryOptions(domid=4, state_dir=tmp_path)
-    others = (records, records.load(UUID), nothing, nothing, nothing, nothing)
+    others = (EngineRecord(records, guest("xen"), PairOwnerArbiter()), nothing, nothing, nothing, nothing)
 
     def run_engine(*arguments: Any) -> None:
-        arguments[-1](Mock(state="stopping"))
+        service.call_args.kwargs["observer"].on_state(StateChange("primary", "web", UUID, "connecting", "stopping", ""))
         raise StateError("here the test ends")
 
     with (
         patch.object(main, "_run_engine", run_engine),
-        patch("checkpointd.primary.service.PrimaryService"),
+        patch("checkpointd.primary.service.PrimaryService") as service,
         pytest.raises(StateError, match="here the test ends"),
     ):
         main._protect(options, hypervisor, guest("xen"), *others, None)

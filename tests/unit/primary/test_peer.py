@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,13 +10,9 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.peer import SecondaryPeer
 from checkpointd.wire import messages as m
 
-NOTHING: Any = None
 
-
-def new_peer(synced: Callable[[int], None] = NOTHING) -> SecondaryPeer:
-    return SecondaryPeer(
-        NOTHING, 1, 0, watch=NOTHING, introduce=lambda session: None, stats=NOTHING, synced=synced, on_checksums=NOTHING
-    )
+def new_peer() -> SecondaryPeer:
+    return SecondaryPeer(Mock(), Mock(), Mock(), 0)
 
 
 def echo(committed: int | None, synced: int = 0) -> m.HeartbeatAck:
@@ -46,10 +41,12 @@ def test_receive_reports_dropped_replica_once(messages: list[m.Message], drops: 
 
 def test_receive_reports_synced_epoch_once_without_dropping_replica() -> None:
     synced: list[int] = []
-    peer = new_peer(synced.append)
+    peer = new_peer()
     session = peer.session.number
     for message in echo(None), echo(7), echo(8, 7), echo(9, 7), echo(9, 9), echo(None, 9):
         received = peer.receive(session, message)
+        if received:
+            synced.append(message.synced_epoch)
         event = received and peer.to_event(received)
         assert (event == e.ReplicaDropped()) == (message.committed_epoch is None and bool(synced))
     assert synced[:2] == [7, 9]

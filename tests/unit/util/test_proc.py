@@ -13,9 +13,17 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.ha.fencing.process import ProcessFence
 from checkpointd.util import proc
-from checkpointd.util.proc import HostIdentity, boot_id, cpu_time, identify, kill, machine_boot, start_time
+from checkpointd.util.proc import (
+    HostIdentity,
+    ProcessWatch,
+    boot_id,
+    cpu_time,
+    identify,
+    kill,
+    machine_boot,
+    start_time,
+)
 
 TIMEOUT = 30.0  # s
 
@@ -31,19 +39,17 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def test_watch_detects_exit(sleeper: subprocess.Popen[bytes]) -> None:
-    watch = ProcessFence(identify(sleeper.pid))
+    watch = ProcessWatch(identify(sleeper.pid))
     assert watch.gone(0) is False
-    assert not watch.fence(0).fenced
     os.kill(sleeper.pid, signal.SIGKILL)
     assert watch.gone(TIMEOUT) is True
-    assert watch.fence(0).fenced
     watch.close()
 
 
 def test_watch_reused_pid_counts_as_gone(sleeper: subprocess.Popen[bytes]) -> None:
     started = start_time(sleeper.pid)
     assert started is not None
-    watch = ProcessFence(HostIdentity(boot_id(), sleeper.pid, started - 1))
+    watch = ProcessWatch(HostIdentity(boot_id(), sleeper.pid, started - 1))
     assert watch.gone(0) is True
     watch.close()
 
@@ -66,7 +72,7 @@ def test_watch_dead_leader_of_live_group_is_gone() -> None:
         identity = identify(leader.pid)
         leader.kill()
     try:
-        with closing(ProcessFence(identity)) as watch:
+        with closing(ProcessWatch(identity)) as watch:
             assert watch.gone(0) is True
     finally:
         os.kill(member, signal.SIGKILL)
@@ -78,7 +84,7 @@ def test_watch_invisible_start_time_is_not_gone(
     """Another user's, where /proc is mounted with hidepid."""
     identity = identify(sleeper.pid)
     monkeypatch.setattr(proc, "start_time", lambda pid: None)
-    watch = ProcessFence(identity)
+    watch = ProcessWatch(identity)
     assert watch.gone(0) is False
     sleeper.kill()
     assert watch.gone(TIMEOUT) is True
@@ -95,15 +101,14 @@ def test_watch_other_pid_namespace_is_unknown(
     monkeypatch.setattr(proc, "INIT_PIDS", own + 1)
     assert boot_id() == f"{identity.boot_id}/{own}"
     assert machine_boot() == identity.boot_id, "it identifies a Xen domain, which has no process"
-    watch = ProcessFence(identity)
+    watch = ProcessWatch(identity)
     assert watch.gone(0) is None
     watch.close()
 
 
 def test_watch_other_boot_is_unknown(sleeper: subprocess.Popen[bytes]) -> None:
-    watch = ProcessFence(HostIdentity("another boot", sleeper.pid, 1))
+    watch = ProcessWatch(HostIdentity("another boot", sleeper.pid, 1))
     assert watch.gone(0) is None
-    assert not watch.fence(0).fenced
     watch.close()
 
 

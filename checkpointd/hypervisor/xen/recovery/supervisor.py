@@ -37,6 +37,8 @@ from checkpointd.daemon import logs, paths
 from checkpointd.devices.block.capture.nbd_monitor import NbdMonitor
 from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.nbd_device import NbdDevices
+from checkpointd.ha.owner.arbiter import FailedOver, OwnerArbiter
+from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
@@ -104,7 +106,7 @@ class EngineMonitor:
         self._machine = m.SupervisorMachine(engine.pid, uuid, ticks=ticks, tick=TICK, cpu_time=self._cpu_time())
         self._peers: list[SupervisorLink] = []
         self._term = 0  # of the sessions
-        self._managed = False  # the guest belongs to a cluster, whose agent alone pauses it
+        self._arbiter: OwnerArbiter | None = None  # None: there was no session
         self._buffer = b""  # an incomplete line
         self._last_error = ""
         self._pending_suspend: float | None = None  # engine_state.pending_suspend() when the engine was found dead
@@ -196,6 +198,7 @@ class EngineMonitor:
             if "peer" in line:
                 self._peers.append(self._connect(line["peer"]))
                 self._term = line["peer"]["term"]
+                self._arbiter = owner_arbiter(ArbiterKind(line["peer"]["arbiter"]), self._term)
                 while len(self._peers) > SESSIONS_KEPT:
                     self._peers.pop(0).close()
                 self._handle(m.SessionStarted())
@@ -340,19 +343,21 @@ class EngineMonitor:
     # ------------------------------------------------------------ the secondary
 
     def _follow_record(self) -> None:
-        """Disconnect from the standby of a cluster's term that has ended."""
-        if not self._peers:
+        """Disconnect from the secondary once the stored record has ended the engine's sessions."""
+        if not (self._peers and self._arbiter):
             return
         try:
             record = OwnershipStore(paths.state_dir()).load(self._uuid)
-            term = record.term if record.arbiter is ArbiterKind.CLUSTER else 0
         except CheckpointdError:
-            return  # the agent reports an unreadable record
-        self._managed |= term > 0
-        if self._managed and term != self._term:
+            return  # `checkpointd status` reports an unreadable record
+        if self._arbiter.has_ended(record):
             while self._peers:
                 self._peers.pop().close()
             self._handle(m.TermEnded())
+
+    def _proves_failover(self, refusal: messages.Refused) -> bool:
+        assert self._arbiter is not None, "a refusal belongs to a session"
+        return isinstance(self._arbiter.on_refused(self._term, refusal.code, refusal.term), FailedOver)
 
     def _receive_replies(self, deadline_ns: int) -> None:
         """Pass the secondary's replies to the state machine until `deadline_ns`, or until it is DONE."""
@@ -362,7 +367,7 @@ class EngineMonitor:
         while self._machine.state is not m.SupervisorState.DONE:
             for peer in self._peers:  # before the poll, because ZeroMQ's descriptors are edge-triggered
                 for message in peer.receive():
-                    if not (self._managed and isinstance(message, messages.Refused)):
+                    if not isinstance(message, messages.Refused) or self._proves_failover(message):
                         self._handle(m.PeerReply(message))
             left = self._clock.seconds_until(deadline_ns)
             if left <= 0:

@@ -224,6 +224,7 @@ def _peer_line(peer: PeerEndpoint) -> dict[str, Any]:
         "peer": {
             "session": peer.session,
             "term": peer.term,
+            "arbiter": peer.arbiter,
             "host": peer.endpoint.host,
             "port": peer.endpoint.control_port,
             "key": peer.endpoint.key.decode("ascii"),

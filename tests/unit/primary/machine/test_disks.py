@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
@@ -32,7 +33,7 @@ def only(steps: list[e.Instruction]) -> e.CaptureDisks:
 
 def copying() -> tuple[p.PrimaryMachine, e.CaptureDisks]:
     """Return a machine whose secondary is empty, and its first instruction."""
-    machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0)
+    machine = p.PrimaryMachine(replace(BASE, disks=True), PairOwnerArbiter(), 1, 0)
     return machine, only(machine.handle(e.HelloAcked(same_process=False, has_image=False), 0))
 
 
@@ -166,14 +167,14 @@ def test_guest_end_during_resync_skips_last_writes() -> None:
 
 
 def test_refusal_for_internal_error_while_stopping_opens_output_and_exits() -> None:
-    machine = p.PrimaryMachine(BASE, 1, 0, buffering=True, replicated=True)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 1, 0, buffering=True, replicated=True)
     assert e.SendInvalidate in kinds(machine.handle(e.StopRequested(), 0))
     assert {e.UnplugOutput, e.Exit} <= set(kinds(machine.handle(e.RefusedReceived("internal-error", "A bug.", 1), 0)))
 
 
 @pytest.mark.parametrize("code", ["storage", "internal-error"])
 def test_temporary_refusal_opens_output_and_retries_with_backoff(code: str) -> None:
-    machine = p.PrimaryMachine(replace(BASE, disks=True), 1, 0, buffering=True, replicated=True)
+    machine = p.PrimaryMachine(replace(BASE, disks=True), PairOwnerArbiter(), 1, 0, buffering=True, replicated=True)
     refusal = e.RefusedReceived(code, "/dev/vg/web is too small", 1)
     assert e.UnplugOutput in kinds(machine.handle(refusal, 0))
     assert machine.state is p.PrimaryState.CONNECTING

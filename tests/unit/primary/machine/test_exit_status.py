@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.ha.owner.arbiter import FailedOver, LaterTerm
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
@@ -19,8 +20,8 @@ from tests.support.rigs.primary_machine import protected
         ({}, False, NextAction.EXIT),
         ({"guest": EndReason.POWEROFF}, False, NextAction.EXIT),
         ({"guest": EndReason.REBOOT}, False, NextAction.AWAIT_REBOOT),
-        ({"guest": EndReason.REBOOT, "failed_over": True}, False, NextAction.EXIT),
-        ({"later_term": 3, "resize": True}, False, NextAction.NEW_TERM),
+        ({"guest": EndReason.REBOOT, "decision": FailedOver()}, False, NextAction.LEAVE),
+        ({"decision": LaterTerm(3), "resize": True}, False, NextAction.NEW_TERM),
         ({"resize": True}, False, NextAction.RESIZE),
         ({"resize": True, "exit_code": 1}, False, NextAction.RESIZE),
         ({"resize": True, "exit_code": 2}, False, NextAction.EXIT),
@@ -34,8 +35,8 @@ def test_next_action_follows_status(fields: dict[str, Any], stop_requested: bool
 
 
 def test_next_engine_starts_unprotected_only_in_later_term_without_replica() -> None:
-    assert ExitStatus(0, LATER_TERM, later_term=3).unprotected is LATER_TERM
-    assert ExitStatus(0, LATER_TERM, later_term=3, replicated=True).unprotected is None
+    assert ExitStatus(0, LATER_TERM, decision=LaterTerm(3)).unprotected is LATER_TERM
+    assert ExitStatus(0, LATER_TERM, decision=LaterTerm(3), replicated=True).unprotected is None
     assert ExitStatus(0, STOPPED).unprotected is None
 
 

@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from checkpointd.ha.owner.arbiter import LaterTerm
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
@@ -53,7 +55,9 @@ def test_invariant_violation_starts_new_session_and_keeps_output_buffered(monkey
 
 
 def test_first_session_starts_full_sync() -> None:
-    steps = p.PrimaryMachine(BASE, 7, 0).handle(e.HelloAcked(same_process=False, has_image=True, last_epoch=40), 0)
+    steps = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0).handle(
+        e.HelloAcked(same_process=False, has_image=True, last_epoch=40), 0
+    )
     assert kinds(steps) == [e.DiscardInFlight, e.StartFullSync, e.FetchDigests]
 
 
@@ -124,7 +128,7 @@ def test_restarted_secondary_without_replica_unplugs_output() -> None:
 
 
 def test_new_engine_keeps_buffering_while_replica_exists() -> None:
-    machine = p.PrimaryMachine(BASE, 7, 0, buffering=True)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0, buffering=True)
     steps = machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)
     assert e.UnplugOutput not in kinds(steps)
     assert machine.output.buffering
@@ -154,24 +158,24 @@ def test_timeout_during_invalidation_disconnects() -> None:
 
 def test_override_applies_only_while_secondary_is_unreachable() -> None:
     machine = protected()
-    assert machine.handle(e.PeerFenced(3, last_contact_ns=10 * MS), 20 * MS) == []
+    assert machine.handle(e.StandaloneForced(last_contact_ns=10 * MS), 20 * MS) == []
     machine.handle(e.Tick(10 * MS), 1200 * MS)
     assert machine.state is p.PrimaryState.DISCONNECTED
-    assert machine.handle(e.PeerFenced(3, last_contact_ns=1100 * MS), 1200 * MS) == [], "it has responded since"
-    (finish,) = machine.handle(e.PeerFenced(3, last_contact_ns=10 * MS), 1300 * MS)
+    assert machine.handle(e.StandaloneForced(last_contact_ns=1100 * MS), 1200 * MS) == [], "it has responded since"
+    (finish,) = machine.handle(e.StandaloneForced(last_contact_ns=10 * MS), 1300 * MS)
     assert isinstance(finish, e.Exit)
-    assert (finish.status.exit_code, finish.status.later_term) == (0, 3)
+    assert (finish.status.exit_code, finish.status.decision) == (0, LaterTerm(3))
     assert not machine.output.replicated
 
 
 def test_override_applies_before_first_contact() -> None:
-    machine = p.PrimaryMachine(BASE, 10_001, 0, buffering=True)
-    assert kinds(machine.handle(e.PeerFenced(3), 2000 * MS)) == [e.Exit]
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 10_001, 0, buffering=True)
+    assert kinds(machine.handle(e.StandaloneForced(), 2000 * MS)) == [e.Exit]
 
 
 def test_unreachable_secondary_is_fenced_before_output_is_released() -> None:
-    machine = protected(continue_on_peer_loss=True, fence_delay_ns=8000 * MS)
-    steps = {at: machine.handle(e.Tick(1, waiting_ns=1, can_fence=True), at * MS) for at in range(100, 9000, 100)}
+    machine = protected(PairOwnerArbiter(8000 * MS))
+    steps = {at: machine.handle(e.Tick(1, waiting_ns=1, lost_ns=1), at * MS) for at in range(100, 9000, 100)}
     due = [at for at, given in steps.items() if e.FenceSecondary() in given]
     assert due[0] == 8100
     assert not any(isinstance(step, e.UnplugOutput | e.Exit) for given in steps.values() for step in given)
@@ -180,31 +184,31 @@ def test_unreachable_secondary_is_fenced_before_output_is_released() -> None:
     assert "the switch does not answer" in str(machine.reason)
     assert machine.output.buffering
     assert machine.handle(e.FenceFailed("the switch does not answer"), 9000 * MS) == [], "one alarm is enough"
-    (finish,) = machine.handle(e.PeerFenced(3, 1, "fence-b reports off"), 9100 * MS)
+    (finish,) = machine.handle(e.PeerFenced(1, "fence-b reports off"), 9100 * MS)
     assert isinstance(finish, e.Exit)
-    assert (finish.status.exit_code, finish.status.later_term) == (0, 3)
+    assert (finish.status.exit_code, finish.status.decision) == (0, LaterTerm(3))
     assert "fence-b reports off" in str(finish.status.reason)
 
 
 def test_fence_result_is_ignored_if_secondary_responded_meanwhile() -> None:
     """The response may come from another secondary, which has a replica."""
-    machine = protected(continue_on_peer_loss=True)
+    machine = protected(PairOwnerArbiter(0))
     for at in range(100, 8200, 100):
-        machine.handle(e.Tick(1, waiting_ns=1, can_fence=True), at * MS)
-    assert machine.handle(e.PeerFenced(3, 8100 * MS, "fence-b reports off"), 8200 * MS) == []
+        machine.handle(e.Tick(1, waiting_ns=1, lost_ns=1), at * MS)
+    assert machine.handle(e.PeerFenced(8100 * MS, "fence-b reports off"), 8200 * MS) == []
     assert machine.output.buffering
 
 
 def test_no_fencing_without_buffered_packets() -> None:
     """For example, a guest without a network interface."""
-    machine = protected(continue_on_peer_loss=True)
+    machine = protected(PairOwnerArbiter(0))
     assert machine.output.buffering
     for at in range(100, 30_000, 100):
-        assert e.FenceSecondary() not in machine.handle(e.Tick(1, can_fence=True), at * MS)
+        assert e.FenceSecondary() not in machine.handle(e.Tick(1, lost_ns=1), at * MS)
 
 
 def test_engine_after_fencing_starts_unprotected_and_accepts_new_secondary() -> None:
-    machine = p.PrimaryMachine(BASE, 7, 0, unprotected=problems.peer_fenced("fence-b"), term=3)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0, unprotected=problems.peer_fenced("fence-b"), term=3)
     assert (machine.state, machine.reason) == (p.PrimaryState.UNPROTECTED, problems.peer_fenced("fence-b"))
     assert kinds(machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)) == [
         e.DiscardInFlight,
@@ -216,7 +220,7 @@ def test_engine_after_fencing_starts_unprotected_and_accepts_new_secondary() -> 
 
 
 def test_epoch_numbers_continue_above_secondarys_last() -> None:
-    machine = p.PrimaryMachine(BASE, 7, 0)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0)
     machine.handle(e.HelloAcked(same_process=False, has_image=False, last_epoch=40), 0)
     assert machine.epoch > 40
 
@@ -232,13 +236,13 @@ def test_precopy_of_known_pages_frees_arena_and_retains_dirty_bits() -> None:
 @pytest.mark.parametrize("event", [e.StopRequested(), e.GuestEnded(EndReason.POWEROFF)])
 def test_exit_before_session_invalidates_previous_engines_replica(event: e.PrimaryEvent) -> None:
     """The previous engine may have left a replica, which the secondary would promote after this engine exits."""
-    machine = p.PrimaryMachine(BASE, 10_001, 0, replicated=True)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 10_001, 0, replicated=True)
     request = e.SendInvalidate if isinstance(event, e.StopRequested) else e.SendEnd
     assert request in kinds(machine.handle(event, 0))
     assert machine.output.replicated
     assert e.Exit in kinds(machine.handle(e.InvalidatedReceived(), 0))
     assert not machine.output.replicated
-    assert kinds(p.PrimaryMachine(BASE, 10_001, 0).handle(event, 0)) == [e.Exit]
+    assert kinds(p.PrimaryMachine(BASE, PairOwnerArbiter(), 10_001, 0).handle(event, 0)) == [e.Exit]
 
 
 def test_interval_is_measured_between_starts() -> None:
@@ -567,7 +571,7 @@ def test_refusal_from_later_term_pauses_guest() -> None:
 @pytest.mark.parametrize("known", [0, 1, 2])
 def test_refusal_from_same_or_earlier_term_leaves_guest_running(code: str, known: int) -> None:
     """The guest may have been promoted here in that term, and so be the only running copy."""
-    machine = p.PrimaryMachine(BASE, 1, 0, term=2)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 1, 0, term=2)
     (finish,) = machine.handle(e.RefusedReceived(code, "it was taken over", known), 0)
     assert isinstance(finish, e.Exit)
     assert finish.status.exit_code == RefusedError.exit_code
@@ -575,16 +579,16 @@ def test_refusal_from_same_or_earlier_term_leaves_guest_running(code: str, known
 
 
 def test_returned_guest_is_protected_in_later_term() -> None:
-    machine = p.PrimaryMachine(BASE, 1, 0)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 1, 0)
     (finish,) = machine.handle(e.RefusedReceived("returned", "it is yours", 2), 0)
     assert isinstance(finish, e.Exit)
-    assert (finish.status.exit_code, finish.status.later_term) == (0, 3)
+    assert (finish.status.exit_code, finish.status.decision) == (0, LaterTerm(3))
     assert machine.state is p.PrimaryState.STOPPED
 
 
 def test_digests_received_while_disconnected_are_kept() -> None:
     """Digests arrive only once. If they were ignored, no part would be staged after the reconnection."""
-    machine = p.PrimaryMachine(BASE, 1, 0)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 1, 0)
     machine.handle(e.HelloAcked(same_process=False, has_image=True), 0)
     outage_ns = FULL_SYNC_TIMEOUT_FACTOR * BASE.peer_timeout_ns
     machine.handle(e.Tick(1), 1 + outage_ns)
@@ -598,7 +602,7 @@ def test_digests_received_while_disconnected_are_kept() -> None:
 
 def test_full_sync_survives_outage_and_detects_ack_timeout() -> None:
     policy = replace(BASE, peer_timeout_ns=BASE.stall_timeout_ns // 5)
-    machine = p.PrimaryMachine(policy, 1, 0)
+    machine = p.PrimaryMachine(policy, PairOwnerArbiter(), 1, 0)
     machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)
     long = 2 * policy.stall_timeout_ns
     for now in range(1, long, 100 * MS):
@@ -695,34 +699,13 @@ def test_guest_end_is_sent_while_disconnected(reason: EndReason) -> None:
 
 
 def test_guest_end_without_replica_exits_immediately() -> None:
-    (finish,) = p.PrimaryMachine(BASE, 1, 0).handle(e.GuestEnded(EndReason.POWEROFF), 0)
+    (finish,) = p.PrimaryMachine(BASE, PairOwnerArbiter(), 1, 0).handle(e.GuestEnded(EndReason.POWEROFF), 0)
     assert isinstance(finish, e.Exit)
     assert finish.status.exit_code == 0
-    earlier = p.PrimaryMachine(BASE, 1, 0, buffering=True)  # the previous engine may have left a replica
+    earlier = p.PrimaryMachine(
+        BASE, PairOwnerArbiter(), 1, 0, buffering=True
+    )  # the previous engine may have left a replica
     assert e.SendEnd(EndReason.POWEROFF) in earlier.handle(e.GuestEnded(EndReason.POWEROFF), 0)
-
-
-def test_peer_exit_is_polled_until_confirmed() -> None:
-    """The secondary may be stopped first, and killed later."""
-    machine = protected(continue_on_peer_loss=True)
-    assert e.CheckPeerExit() in machine.handle(e.Tick(1), 1200 * MS)
-    alarms = kinds(machine.handle(e.PeerExitChecked(exited=False, detail="stopped"), 1300 * MS))
-    assert alarms == [e.Alarm]
-    asked = [at for at in range(1300, 20_000, 100) if machine.handle(e.Tick(1), at * MS) == [e.CheckPeerExit()]]
-    assert len(asked) in (3, 4)
-    assert machine.handle(e.PeerExitChecked(exited=False, detail="stopped"), 20_000 * MS) == []
-    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(exited=True, detail="gone"), 21_000 * MS))
-
-
-def test_peer_exit_is_polled_while_connecting_with_buffered_output() -> None:
-    """The restarted secondary has ended the old session, and then died. Output is buffered, and it may never return."""
-    machine = protected(continue_on_peer_loss=True)
-    machine.handle(e.HelloAcked(same_process=False, has_image=False, has_replica=False), 10 * MS)
-    assert machine.state is p.PrimaryState.CONNECTING
-    asked = [at for at in range(100, 20_000, 100) if machine.handle(e.Tick(10 * MS), at * MS) == [e.CheckPeerExit()]]
-    assert len(asked) in (3, 4)
-    assert e.UnplugOutput in kinds(machine.handle(e.PeerExitChecked(exited=True, detail="gone"), 20_000 * MS))
-    assert str(machine.state) == "unprotected"
 
 
 def test_tick_with_long_round_trip_raises_peer_timeout_and_warns_once() -> None:

@@ -15,6 +15,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from checkpointd.ha.owner.arbiter import LaterTerm
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
@@ -66,7 +68,7 @@ class Driver(RuleBasedStateMachine):
     """Guest, driver and secondary around one machine."""
 
     depth = 8
-    continue_on_loss = False
+    fences = False
     has_disks = False
 
     def __init__(self) -> None:
@@ -98,20 +100,14 @@ class Driver(RuleBasedStateMachine):
         self.finished: e.Exit | None = None
         self.synced = False  # the secondary has every page that is not dirty
         self.machine = p.PrimaryMachine(
-            replace(
-                BASE,
-                output_depth=self.depth,
-                continue_on_peer_loss=self.continue_on_loss,
-                disks=self.has_disks,
-                fence_delay_ns=FENCE_DELAY_NS,
-            ),
+            replace(BASE, output_depth=self.depth, disks=self.has_disks),
+            PairOwnerArbiter(FENCE_DELAY_NS if self.fences else None),
             1,
             self.now,
         )
         self.stopped = False  # the guest is suspended or paused for a switchover
         self.handed_over = False  # HANDOVER was sent, and the secondary has not declined it
         self.ready_asked = False
-        self.exit_checks = 0
         self.fencing = False  # the fence command is running
         self.invalidate_sent = False
         self.fetching = False  # the secondary's page digests were requested
@@ -246,15 +242,13 @@ class Driver(RuleBasedStateMachine):
                 self.buffering = False
             case e.NewSession():
                 self.invalidate_sent = self.synced = False
-            case e.CheckPeerExit():
-                self.exit_checks += 1
             case e.FenceSecondary():
                 assert self.now - self.last_contact >= FENCE_DELAY_NS, "the delay is not over"
                 self.fencing = True
             case e.SendInvalidate() | e.SendEnd():
                 self.invalidate_sent = True
             case e.Exit():
-                confirmed = step.status.later_term is not None
+                confirmed = isinstance(step.status.decision, LaterTerm)
                 assert not confirmed or self.now - self.last_contact > BASE.peer_timeout_ns, (
                     "the secondary was reachable"
                 )
@@ -304,7 +298,7 @@ class Driver(RuleBasedStateMachine):
         self.now += ms * MS
         if reachable and self.secondary_alive:
             self.last_contact = self.now
-        self.feed(e.Tick(self.last_contact, waiting_ns=1, can_fence=self.continue_on_loss))
+        self.feed(e.Tick(self.last_contact, waiting_ns=1, lost_ns=self.last_contact))
 
     @rule(ms=st.sampled_from([1000, 6000]))
     def output_waits(self, ms: int) -> None:
@@ -416,19 +410,13 @@ class Driver(RuleBasedStateMachine):
         if self.machine.state is p.PrimaryState.CONNECTING:  # it has requested a new session
             self.feed(e.HelloAcked(same_process=True, has_image=image, has_replica=False))
 
-    @precondition(lambda self: self.exit_checks)
-    @rule()
-    def exit_is_checked(self) -> None:
-        self.exit_checks = 0
-        self.feed(e.PeerExitChecked(exited=not self.secondary_alive, detail="checked"))
-
     @precondition(lambda self: self.fencing)
     @rule(works=st.booleans())
     def fence_completes(self, works: bool) -> None:
         self.fencing = False
         if works:
             self.secondary_dies()
-            self.feed(e.PeerFenced(3, self.last_contact, "power switch"))
+            self.feed(e.PeerFenced(self.last_contact, "power switch"))
         else:
             self.feed(e.FenceFailed("its power switch does not answer"))
 
@@ -451,11 +439,11 @@ class Driver(RuleBasedStateMachine):
         self.last_contact = self.now
         self.feed(e.PeerShutdownRequested())
 
-    @precondition(lambda self: self.version > 12)
+    @precondition(lambda self: self.version > 12 and not self.handed_over)
     @rule()
     def operator_confirms(self) -> None:
         """Whether or not it is true."""
-        self.feed(e.PeerFenced(3, self.last_contact))
+        self.feed(e.StandaloneForced(self.last_contact))
 
     @rule()
     def hypervisor_fails(self) -> None:
@@ -542,8 +530,8 @@ class DepthOne(Driver):
     depth = 1
 
 
-class ContinueOnLoss(Driver):
-    continue_on_loss = True
+class Fencing(Driver):
+    fences = True
 
 
 class WithDisks(Driver):
@@ -572,7 +560,7 @@ class Hasty(p.PrimaryMachine):
 
 @pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 def test_model_detects_unplug_before_fencing_completes(planted: bool) -> None:
-    model = ContinueOnLoss()
+    model = Fencing()
     if planted:
         model.machine.__class__ = Hasty
     model.meet(image=True)
@@ -586,9 +574,9 @@ def test_model_detects_unplug_before_fencing_completes(planted: bool) -> None:
 TestDriver = Driver.TestCase
 TestPunctual = Punctual.TestCase
 TestDepthOne = DepthOne.TestCase
-TestContinueOnLoss = ContinueOnLoss.TestCase
+TestFencing = Fencing.TestCase
 TestWithDisks = WithDisks.TestCase
 # The variants share their rules. tests/campaign/test_models.py runs many more examples of each.
-for case in (TestDriver, TestPunctual, TestDepthOne, TestContinueOnLoss, TestWithDisks):
+for case in (TestDriver, TestPunctual, TestDepthOne, TestFencing, TestWithDisks):
     case.settings = settings(max_examples=75, stateful_step_count=60, deadline=None, derandomize=True)
 del case  # or it would be collected as a test, again

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.output_delay import (
@@ -66,7 +67,7 @@ def test_exceeded_delay_releases_output_after_invalidation() -> None:
 
 def test_limit_applies_to_output_buffered_by_previous_engine() -> None:
     """The secondary has the previous engine's replica, and updating that may take minutes."""
-    machine = p.PrimaryMachine(BASE, 7, 0, buffering=True)
+    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0, buffering=True)
     machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)
     assert kinds(tick_waiting(machine, LIMIT + MS)) == [e.Alarm, e.SendInvalidate]
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from checkpointd.ha.owner.arbiter import SwitchedOver
+from checkpointd.ha.owner.cluster import ClusterOwnerArbiter
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
@@ -16,7 +19,7 @@ from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_
 CAUSE = Problem("requirements-missing", "The cause.")
 
 
-def capturing(**changes: object) -> tuple[PrimaryMachine, e.Checkpoint]:
+def capturing(**changes: Any) -> tuple[PrimaryMachine, e.Checkpoint]:
     machine = protected(**changes)
     assert machine.handle(e.SwitchoverRequested(), MS) == [e.SendSwitchoverRequest()]
     (last,) = machine.handle(e.SwitchoverAnswered(None), MS)  # long before the interval ends
@@ -25,14 +28,14 @@ def capturing(**changes: object) -> tuple[PrimaryMachine, e.Checkpoint]:
     return machine, last
 
 
-def sending(**changes: object) -> tuple[PrimaryMachine, e.Checkpoint]:
+def sending(**changes: Any) -> tuple[PrimaryMachine, e.Checkpoint]:
     machine, last = capturing(**changes)
     assert kinds(machine.handle(e.Staged(last.arena, 1, closed=2), MS)) == [e.SendPart]
     assert machine.handle(e.Sent(last.epoch, 0), MS) == []
     return machine, last
 
 
-def handed_over(**changes: object) -> PrimaryMachine:
+def handed_over(**changes: Any) -> PrimaryMachine:
     machine, last = sending(**changes)
     steps = machine.handle(e.Acked(last.epoch, 0), MS)
     assert kinds(steps) == [e.ReleaseOutput, e.ClearDirty, e.StoreHandover]
@@ -48,7 +51,7 @@ def has_failed(machine: PrimaryMachine, steps: list[e.Instruction]) -> bool:
 def test_switchover_completed_exits_without_a_final_message_and_reports_the_pause() -> None:
     (step,) = handed_over().handle(e.HandoverCompleted(), 41 * MS)
     assert isinstance(step, e.Exit)
-    assert (step.status.exit_code, step.status.switched_over, step.status.pause_ns) == (0, True, 40 * MS)
+    assert (step.status.exit_code, step.status.decision, step.status.pause_ns) == (0, SwitchedOver(), 40 * MS)
     assert step.unanswered is None
 
 
@@ -119,9 +122,8 @@ def test_handover_that_cannot_be_stored_is_not_sent() -> None:
 @pytest.mark.parametrize(
     "event",
     [
-        e.Tick(0, waiting_ns=10**12, can_fence=True),
-        e.PeerFenced(3),
-        e.PeerExitChecked(exited=True, detail="gone"),
+        e.Tick(0, waiting_ns=10**12, lost_ns=1),
+        e.PeerFenced(0, "off"),
         e.HelloAcked(same_process=False, has_image=False, has_replica=False),
         e.RefusedReceived("returned", "later term", 2),
         e.ReplicaRejected("audit"),
@@ -134,9 +136,9 @@ def test_handover_that_cannot_be_stored_is_not_sent() -> None:
     ids=repr,
 )
 def test_handed_over_guest_is_not_taken_back_without_the_reply(event: e.PrimaryEvent, restarted: bool) -> None:
-    machine = handed_over(continue_on_peer_loss=True)
+    machine = handed_over(arbiter=PairOwnerArbiter(0))
     if restarted:
-        machine = PrimaryMachine(machine.policy, 100, 0, buffering=True, handed_over=7)
+        machine = PrimaryMachine(BASE, PairOwnerArbiter(0), 100, 0, buffering=True, handed_over=7)
     assert set(kinds(machine.handle(event, 10**12))) <= {e.SendHandover}
     assert machine.state is PrimaryState.HANDED_OVER
     assert kinds(machine.handle(e.Tick(), 2 * 10**12)) == [e.SendHandover]
@@ -157,6 +159,6 @@ def test_stop_during_a_handover_leaves_the_guest_paused_and_sends_nothing() -> N
 
 @pytest.mark.parametrize("reply", [e.HandoverCompleted(), e.HandoverDeclined(CAUSE)], ids=repr)
 def test_engine_of_a_cluster_stays_handed_over_until_it_is_detached(reply: e.PrimaryEvent) -> None:
-    machine = PrimaryMachine(replace(BASE, managed=True), 100, 0, buffering=True, handed_over=7)
+    machine = PrimaryMachine(BASE, ClusterOwnerArbiter(1), 100, 0, buffering=True, handed_over=7)
     assert machine.handle(reply, MS) == []
     assert kinds(machine.handle(e.DetachRequested(), MS)) == [e.Exit]

@@ -1,0 +1,83 @@
+"""The owner's arbiters: decide when the term of a guest that runs on this host ends, and what follows. Pure.
+
+The primary and its supervisor report what they observe, and obey the decision.
+
+    report                              in a pair                            in a cluster
+    the secondary is lost               fence it after a delay; LaterTerm    none: the agent removes the standby
+    refused: it has failed over         FailedOver                           none: the agent pauses the guest
+    refused: it has returned the guest  LaterTerm                            none
+    the reply to a handover             SwitchedOver or HandedBack           none: the agent destroys or resumes it
+
+Times are nanoseconds of the driver's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Protocol
+
+from checkpointd.ha.ownership import Ownership, PeerAddress
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerReport:
+    """The engine's state at a tick."""
+
+    blocked: bool  # a client waits, because the secondary is unreachable and may have a replica
+    had_session: bool  # the secondary has accepted a session of this engine
+    last_contact_ns: int  # when its last message arrived; 0: never
+    lost_ns: int | None  # when the connection of that message ended; None: it is open
+
+
+@dataclass(frozen=True, slots=True)
+class LaterTerm:
+    """The guest continues here in `term`, which is above any term that the secondary can have taken."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class FailedOver:
+    """The guest runs on the secondary's host, and stays paused here."""
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchedOver:
+    """The secondary has started the guest after a handover, so its domain here is obsolete."""
+
+
+@dataclass(frozen=True, slots=True)
+class HandedBack:
+    """The secondary will never start the guest from the handover, so it resumes here."""
+
+
+class OwnerArbiter(Protocol):
+    """Decides for one engine. A result of None leaves the term and the owner unchanged."""
+
+    def standby(self, record: Ownership, name: str, *, unsafe: bool) -> PeerAddress | None:
+        """Return the secondary that the engine of the guest `name` must use. None: the operator chooses it. `unsafe`:
+        output is not buffered, or a disk is not replicated. Raises OwnershipError or UsageError if no engine may start.
+        """
+
+    def has_ended(self, record: Ownership) -> bool:
+        """Return whether the stored record has ended the engine's right to change it, and to use its secondary."""
+
+    def must_fence(self, report: OwnerReport, now: int) -> bool:
+        """Return whether to power off the secondary's host now. Call this at each tick."""
+
+    def on_fence_done(self, term: int, *, fenced: bool) -> LaterTerm | None:
+        """Decide on the result of that fence. `term`: the engine's."""
+
+    def on_refused(self, term: int, code: str, peer_term: int) -> LaterTerm | FailedOver | None:
+        """Decide on the message REFUSED, with its code and term. `term`: the engine's."""
+
+    def on_handover_reply(self, *, started: bool) -> SwitchedOver | HandedBack | None:
+        """Decide on the final reply to HANDOVER."""
+
+    def check_detach(self, name: str) -> None:
+        """Raise OwnershipError unless the engine may exit without a message to its secondary. Thread-safe."""
+
+    def completes_reboot(self, *, stopping: bool) -> bool:
+        """Return whether the primary creates a rebooting guest's next domain. `stopping`: the primary was stopped, and
+        no longer waits for the start gate.
+        """

@@ -1,0 +1,15 @@
+"""Chooses the arbiter of a primary, and of its supervisor."""
+
+from __future__ import annotations
+
+from checkpointd.ha.owner.arbiter import OwnerArbiter
+from checkpointd.ha.owner.cluster import ClusterOwnerArbiter
+from checkpointd.ha.owner.pair import PairOwnerArbiter
+from checkpointd.util.domain_info import ArbiterKind
+
+
+def owner_arbiter(kind: ArbiterKind, term: int, fence_delay_ns: int | None = None) -> OwnerArbiter:
+    """Return the arbiter for a primary that has started with this `arbiter` and `term` in the guest's record.
+    `fence_delay_ns`: see PairOwnerArbiter.
+    """
+    return PairOwnerArbiter(fence_delay_ns) if kind is ArbiterKind.PAIR else ClusterOwnerArbiter(term)

@@ -1,0 +1,73 @@
+"""The pair's arbiter in the primary. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from checkpointd.ha.owner.arbiter import FailedOver, HandedBack, LaterTerm, OwnerReport, SwitchedOver
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Ownership, PeerAddress
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import OwnershipError
+
+STALL_NS: Final = 1_500_000_000  # an engine without a tick for this long was stopped, or its host was overloaded
+RETRY_NS: Final = 1_000_000_000  # between two attempts to fence, because a power switch accepts few sessions
+# Reconnecting must fail for this long before a fence. Only the old connection may be dead, for example if a firewall
+# has dropped its state. A running secondary then replies on a new one within a few round trips.
+RECONNECT_NS: Final = 1_000_000_000
+
+
+class PairOwnerArbiter:
+    """Decides within the primary. The proof is a fence, or the secondary's reply."""
+
+    def __init__(self, fence_delay_ns: int | None = None) -> None:
+        """`fence_delay_ns`: from the last contact to the fence; None: never fence. Like Pacemaker's pcmk_delay_base, it
+        lets the secondary win if only the link fails.
+        """
+        self._fence_delay_ns = fence_delay_ns
+        self._fencing = False
+        self._next_attempt_ns = 0
+        self._tick_ns: int | None = None
+        self._running_since_ns = 0  # without a stall
+
+    def standby(self, record: Ownership, name: str, *, unsafe: bool) -> PeerAddress | None:
+        return None
+
+    def has_ended(self, record: Ownership) -> bool:
+        # A later term does not count: an outdated engine must reach its secondary, whose refusal pauses the guest.
+        return record.arbiter is not ArbiterKind.PAIR
+
+    def must_fence(self, report: OwnerReport, now: int) -> bool:
+        # A local stall restarts the delay, because the secondary's messages may still be in the socket.
+        if self._tick_ns is None or now - self._tick_ns > STALL_NS:
+            self._running_since_ns = now
+        self._tick_ns = now
+        if self._fence_delay_ns is None or self._fencing or not report.blocked:
+            return False
+        # Without a session, this host may have booted during a partition, and would power off the survivor.
+        if not report.had_session or report.lost_ns is None:
+            return False
+        delay_ends_ns = max(report.last_contact_ns, self._running_since_ns) + self._fence_delay_ns
+        if now < max(delay_ends_ns, report.lost_ns + RECONNECT_NS, self._next_attempt_ns):
+            return False
+        self._fencing, self._next_attempt_ns = True, now + RETRY_NS
+        return True
+
+    def on_fence_done(self, term: int, *, fenced: bool) -> LaterTerm | None:
+        self._fencing = False
+        return LaterTerm(term + OVERRIDE_TERM_STEP) if fenced else None
+
+    def on_refused(self, term: int, code: str, peer_term: int) -> LaterTerm | FailedOver | None:
+        if code == "returned":
+            return LaterTerm(peer_term + 1)
+        # Unless the secondary's term is later, this may be the only running copy.
+        return FailedOver() if code in ("active", "term") and peer_term > term else None
+
+    def on_handover_reply(self, *, started: bool) -> SwitchedOver | HandedBack | None:
+        return SwitchedOver() if started else HandedBack()
+
+    def check_detach(self, name: str) -> None:
+        # The secondary would fence this host.
+        raise OwnershipError(f"{name} is not in a cluster. Stop its primary with SIGTERM instead.")
+
+    def completes_reboot(self, *, stopping: bool) -> bool:
+        return True  # no other process would
