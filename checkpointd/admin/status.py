@@ -8,10 +8,9 @@ The comment on each field of Status is its description in the reference manual.
 
 from __future__ import annotations
 
-import socket
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
@@ -19,8 +18,7 @@ from typing import Final
 
 from checkpointd.admin import daemons
 from checkpointd.admin.daemons import BlockedGuest, DaemonStatus
-from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, host_name, lag_ns
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, lag_ns
 from checkpointd.daemon import runbook
 from checkpointd.daemon.states import GuestState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, Verdict, worst
@@ -31,12 +29,12 @@ from checkpointd.util import selector
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 SCHEMA: Final = 4  # of `status --json`; increases when a field is removed or changes its meaning
 ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
 # The reasons with which a secondary reports that protection was ended by request, and not by a fault.
-_ENDED_BY_REQUEST: Final = ("guest-ended", "protection-stopped", "evicted")
+_ENDED_BY_REQUEST: Final[tuple[ProblemCode, ...]] = ("guest-ended", "protection-stopped", "evicted")
 
 
 class Health(StrEnum):
@@ -82,28 +80,6 @@ class LocalFacts:
             for store in OwnershipStore.all_in(state_dir):
                 records += store.records()
         return cls(name, time.time(), running, daemons.blocked_guests(run_dir, running), records)
-
-
-@contextmanager
-def reader(run_dir: Path, state_dir: Path, selection: Sequence[str] = ()) -> Iterator[Callable[[], Status]]:
-    """Yield a function that returns the current status. On a member, each call queries etcd and all agents.
-
-    `selection` is as for status_of(). Both raise CheckpointdError if this host's own files are unusable.
-    """
-    membership = Membership.load(state_dir)
-    if membership is None:
-        yield lambda: status_of(LocalFacts.read(socket.gethostname(), run_dir, state_dir), None, selection)
-        return
-    from checkpointd.admin.cluster.client import ClusterClient  # late, because only a member needs the etcd client
-
-    with ClusterClient(membership) as client:
-
-        def read() -> Status:
-            survey = client.survey(members=True)
-            local = LocalFacts.read(host_name(survey.state, client.host), run_dir, state_dir)
-            return status_of(local, survey.summary, selection)
-
-        yield read
 
 
 def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequence[str] = ()) -> Status:

@@ -24,8 +24,8 @@ from typing import Final
 
 from checkpointd import __version__
 from checkpointd.admin import daemons
-from checkpointd.admin.status import reader
 from checkpointd.cli import arguments
+from checkpointd.cli.status import reader
 from checkpointd.daemon import fence_tables, history, paths, registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.units import BadValueError, format_size

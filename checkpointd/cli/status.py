@@ -5,15 +5,20 @@ from __future__ import annotations
 import argparse
 import json
 import shutil
+import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Final
 
 from checkpointd.admin import daemons
-from checkpointd.admin.status import Status, reader
+from checkpointd.admin.status import LocalFacts, Status, status_of
 from checkpointd.cli import arguments
 from checkpointd.cli.status_page import page
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND, parse_duration
@@ -81,6 +86,28 @@ def run(args: argparse.Namespace) -> int:
     if timed_out:
         raise ProtectionLostError("Timed out: not all guests are protected.")
     return int(not status.protected)
+
+
+@contextmanager
+def reader(run_dir: Path, state_dir: Path, selection: Sequence[str] = ()) -> Iterator[Callable[[], Status]]:
+    """Yield a function that returns the current status. On a member, each call queries etcd and all agents.
+
+    `selection` is as for status_of(). Both raise CheckpointdError if this host's own files are unusable.
+    """
+    membership = Membership.load(state_dir)
+    if membership is None:
+        yield lambda: status_of(LocalFacts.read(socket.gethostname(), run_dir, state_dir), None, selection)
+        return
+    from checkpointd.admin.cluster.client import ClusterClient  # late, because only a member needs the etcd client
+
+    with ClusterClient(membership) as client:
+
+        def read() -> Status:
+            survey = client.survey(members=True)
+            local = LocalFacts.read(host_name(survey.state, client.host), run_dir, state_dir)
+            return status_of(local, survey.summary, selection)
+
+        yield read
 
 
 def _missing(status: Status, selection: Sequence[str]) -> list[str]:

@@ -18,7 +18,7 @@ from checkpointd.util.problem import Problem, ProblemCode
 Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, and why it is in that state
 
 # The problems that determine the guest's state, in any state of the role that reports them.
-_STATE_BY_PROBLEM: Final = {
+_STATE_BY_PROBLEM: Final[dict[ProblemCode, GuestState]] = {
     "output-blocked": GuestState.BLOCKED,
     "sync-interrupted": GuestState.UNKNOWN,
     "sync-abandoned": GuestState.UNKNOWN,
@@ -26,7 +26,7 @@ _STATE_BY_PROBLEM: Final = {
     "guest-ended": GuestState.STOPPED,
 }
 # The problems with which a failover does not complete, unless a retry succeeds or an operator acts.
-_FAILOVER_OBSTACLES: Final = frozenset(
+_FAILOVER_OBSTACLES: Final[frozenset[ProblemCode]] = frozenset(
     {"fence-failed", "replica-stale", "replica-suspect", "secondary-vm-lost", "claim-failed", "term-not-stored"}
 )
 

@@ -191,7 +191,7 @@ def test_exit_code_is_zero_only_in_the_states_with_evidence(fake: FakeDaemons, r
 @pytest.mark.parametrize(
     ("state", "code", "expected"),
     [
-        ("peer-lost", "fencing", "switching"),
+        ("peer-lost", "owner-unreachable", "switching"),
         ("peer-lost", "fence-failed", "blocked"),
         ("peer-lost", "secondary-vm-lost", "blocked"),
         ("standby", "secondary-vm-lost", "unprotected"),

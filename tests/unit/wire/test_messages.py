@@ -111,8 +111,8 @@ def pairs(numbers: list[int]) -> tuple[tuple[int, int], ...]:
 
 
 messages = st.one_of(
-    st.builds(Heartbeat, u64, u64, u64, u64, u32, u32),
-    st.builds(Query, u64, u32),
+    st.builds(Heartbeat, u64, u64, i63, u64, u32, u32),
+    st.builds(Query, i63, u32),
     st.builds(Invalidate, text),
     st.builds(End, st.sampled_from(EndReason), st.booleans()),
     st.builds(
@@ -134,10 +134,10 @@ messages = st.one_of(
         ),
     ),
     st.builds(Refused, st.just(SESSION), st.just(TERM), st.sampled_from(["term", "memory"]), text),
-    st.builds(HeartbeatAck, u64, u64, st.none() | u64, u64),
-    st.builds(Ack, u64, u32, st.booleans()),
-    st.builds(Missing, u64, u32, st.lists(st.integers(0, 2**29), max_size=20, unique=True).map(pairs)),
-    st.builds(Committed, u64, u64, u32),
+    st.builds(HeartbeatAck, u64, u64, st.none() | i63, u64, st.booleans(), ready=st.booleans()),
+    st.builds(Ack, i63, u32, st.booleans()),
+    st.builds(Missing, i63, u32, st.lists(st.integers(0, 2**29), max_size=20, unique=True).map(pairs)),
+    st.builds(Committed, i63, u64, u32),
     st.builds(ResyncRequest, text),
     st.builds(RegionsRequest, u64, u32, i63, st.integers(1, REGIONS_MAX)),
     st.builds(RegionsReply, u64, i63, st.integers(1, REGIONS_MAX).map(lambda n: bytes(16 * n))),
