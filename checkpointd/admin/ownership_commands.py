@@ -7,10 +7,15 @@ records.
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 from checkpointd.admin import daemons, ownership_overrides
+from checkpointd.admin.cluster import overrides as cluster_overrides
+from checkpointd.admin.cluster.client import ClusterClient
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
@@ -22,20 +27,52 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
 
 
+def force(
+    run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, use_replica: bool
+) -> ownership_overrides.OverrideReport:
+    """Make this host the guest's owner without its arbiter's proof: `failover --force` if `use_replica`, otherwise
+    `standalone --force`. A cluster is consulted before, and gets the new term afterwards. Raises a CheckpointdError.
+    """
+    with ExitStack() as stack:
+        checked = None
+        membership = Membership.load(state_dir)
+        if membership and (guest := _cluster_guest(membership, run_dir, name, namespace)):
+            client = stack.enter_context(ClusterClient(membership, patience=COMMAND_PATIENCE))
+            checked = cluster_overrides.check(client, guest.records, guest.record)
+            name, namespace = guest.record.uuid, guest.records.namespace
+            use_replica &= guest.is_replica  # the best remaining copy may be a former owner's
+        report = (failover if use_replica else standalone)(run_dir, state_dir, name, namespace)
+        if checked:
+            report.verified += checked.verified
+            report.result = checked.publish(run_dir)
+    return report
+
+
+def _cluster_guest(
+    membership: Membership, run_dir: Path, name: str, namespace: str | None
+) -> ownership_overrides.StoredGuest | None:
+    """Return this host's record of a guest of the cluster, which is created if it was lost. None: it is in a pair."""
+    cluster_overrides.replace_lost_record(membership, run_dir, name)
+    guest = ownership_overrides.find(
+        membership.state_dir, name, namespace, lambda each: each.record.arbiter is ArbiterKind.CLUSTER
+    )
+    return guest if cluster_overrides.is_in_cluster(membership, guest.record) else None
+
+
 def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> ownership_overrides.OverrideReport:
     """Resume a guest from its memory replica without fencing, or else promote its replica disks."""
     secondary, replica = daemons.find(run_dir, ReplicaStatus, name) or (None, None)
     if secondary and replica and replica.can_force:
         return _resume_replica(secondary, replica)
     guest = ownership_overrides.find(
-        state_dir, replica.uuid if replica else name, namespace, lambda guest: guest.is_standby
+        state_dir, replica.uuid if replica else name, namespace, lambda guest: guest.is_replica
     )
-    if replica and not guest.is_standby and guest.record.promoted and not replica.inactive:
+    if replica and not guest.is_replica and guest.record.promoted and not replica.inactive:
         raise OwnershipError(
             f"{guest.quoted} has already failed over to this host (state {replica.state}). Nothing was changed. If "
             "the guest is not running, `checkpointd status` shows why."
         )
-    if not guest.is_standby:
+    if not guest.is_replica:
         raise OwnershipError(
             f"This host has no replica of {guest.quoted}. Nothing was changed. To start the guest from its disks on "
             f"this host, run `checkpointd standalone {guest.quoted} --force`."
@@ -75,9 +112,9 @@ def standalone(run_dir: Path, state_dir: Path, name: str, namespace: str | None)
     """Let a running guest continue without its secondary, or else let a stopped one boot on this host."""
     if found := daemons.find(run_dir, PrimaryStatus, name):
         return _continue_primary(*found)
-    guest = ownership_overrides.find(state_dir, name, namespace, lambda guest: not guest.is_standby)
+    guest = ownership_overrides.find(state_dir, name, namespace, lambda guest: not guest.is_replica)
     secondary = daemons.find(run_dir, ReplicaStatus, guest.record.uuid)
-    if guest.is_standby and secondary and not secondary[1].inactive:
+    if guest.is_replica and secondary and not secondary[1].inactive:
         raise OwnershipError(
             f"This host is the secondary of {guest.quoted}. Nothing was changed. To start the guest from the replica, "
             f"run `checkpointd failover {guest.quoted} --force`."
@@ -132,7 +169,7 @@ def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | Non
             f"{guest.quoted} is running on this host as domain {running[1].domid}. Nothing was discarded. Shut it "
             "down or destroy it first."
         )
-    if guest.record.arbiter is ArbiterKind.CLUSTER and (guest.record.has_claim or guest.record.never_ran):
+    if guest.record.awaits_etcd:
         raise OwnershipError(
             f"A failover of {guest.quoted} to this host is in progress, and may still succeed. Nothing was discarded. "
             "Retry when `checkpointd status` shows its result."

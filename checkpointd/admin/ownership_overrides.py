@@ -18,7 +18,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha import permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, TRACKED, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import TRACKED, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import DamagedRecordError, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -71,7 +71,8 @@ class StoredGuest:
         return shlex.quote(self.record.display_name)
 
     @property
-    def is_standby(self) -> bool:
+    def is_replica(self) -> bool:
+        """Whether this host has a replica of the disks or of the memory, as opposed to a copy that has run here."""
         return bool(self.record.replicas) or self.record.has_replica
 
     def running(self, run_dir: Path) -> tuple[Hypervisor, DomainInfo] | None:
@@ -87,7 +88,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
     """Return the record of a guest, by UUID or name. Embedded guests may have one in several namespaces; without
     `namespace` the one that `prefer` accepts is taken. Raises UsageError if there is none, or more than one.
 
-    A damaged record that is specified by its UUID is replaced by one with an unknown owner.
+    A damaged record that is specified by its UUID is replaced by one with an unknown copy.
     """
     found, damaged = [], None
     for records in OwnershipStore.all_in(state_dir):
@@ -172,7 +173,7 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
             _require_same(current, record)
             current = replace(current, conflict=None)  # it would advise discarding the copy that was just chosen
             # Unless the replica is final, the old owner has acknowledged writes that it does not contain.
-            return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=final)
+            return current.standalone(current.override_record().term, inherit=final)
 
         permits.update(records, run_dir, record.uuid, promoted)
     if paths and not final:
@@ -207,7 +208,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
         def overridden(current: Ownership) -> Ownership:
             _require_same(current, record)
             current = current.accepted() if mismatch and not running else current
-            return current.standalone(current.term + OVERRIDE_TERM_STEP, inherit=not mismatch)
+            return current.standalone(current.override_record().term, inherit=not mismatch)
 
         if record.handed_over:
             report.unverified.append(NOT_RUN_SINCE_HANDOVER)

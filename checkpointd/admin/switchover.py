@@ -1,6 +1,7 @@
-"""Starts a switchover through the guest's primary, and waits for its result.
+"""The command `switchover`.
 
-The daemons do the work, so an interrupted caller changes nothing.
+The guest's primary hands the guest over, and its standby claims it as in a failover. Only the route of the request
+differs: in a pair this command sends it, and in a cluster the owner's agent does. Interrupting it changes nothing.
 """
 
 from __future__ import annotations
@@ -10,35 +11,50 @@ import socket
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from checkpointd.admin import daemons
+from checkpointd.admin.cluster.client import ClusterClient
+from checkpointd.admin.cluster.guest_commands import Operations, Output
+from checkpointd.cluster.membership import Membership
+from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import history, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus
-from checkpointd.ha.store import has_primary
+from checkpointd.daemon.units import format_duration
+from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.primary.machine import problems
 from checkpointd.primary.switchover_client import POLL, switchover_status
-from checkpointd.util.errors import DaemonError, NoSuchDomainError, UsageError
-
-# s; how long the command waits for the secondary to start the guest and for the old domain to be destroyed. Without a
-# warm domain, the toolstack reads all of the guest's memory.
-COMPLETION_TIMEOUT: Final = 300.0
+from checkpointd.util import selector
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError, UsageError
 
 
-def state_dir_of(run_dir: Path, guest: str) -> Path | None:
-    """Return the state directory of the guest's primary on this host, if any. Raises as daemons.find() does."""
-    found = daemons.find(run_dir, PrimaryStatus, guest)
-    return Path(found[0].state_dir) if found else None
-
-
-def switchover(run_dir: Path, guest: str, to: str | None) -> str:
-    """Move a guest of a pair to its secondary's host, and return the text for the operator. `to`: the expected host.
-
-    Raises NoSuchDomainError and UsageError before anything is changed, OwnershipError if the guest stays on this host,
-    and DaemonError if the result is not known.
+def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, output: Output, timeout: int | None) -> None:
+    """Move a protected guest to the host `to`, by default its standby, and wait for the result. `timeout`: in ns; None:
+    no limit. Raises ProtectionLostError at the timeout, and another CheckpointdError if the guest has not moved or the
+    result is not known.
     """
+    if membership := _cluster_of(run_dir, state_dir, guest):
+        with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
+            Operations(client, output, timeout).switchover(guest, to)
+    else:
+        _request_from_primary(run_dir, guest, to, output, timeout)
+
+
+def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None:
+    """Return this host's cluster, unless a primary here protects the guest in a pair."""
+    membership = Membership.load(state_dir)
+    if membership is None and (found := daemons.find(run_dir, PrimaryStatus, guest)):
+        membership = Membership.load(Path(found[0].state_dir))  # the daemons may have another --state-dir
+    for store in OwnershipStore.all_in(membership.state_dir) if membership else ():
+        in_pairs = (record for record in store.records() if record.arbiter is ArbiterKind.PAIR)
+        if any(selector.matches(guest, each) and has_primary(store.state_dir, each.uuid) for each in in_pairs):
+            return None
+    return membership
+
+
+def _request_from_primary(run_dir: Path, guest: str, to: str | None, output: Output, timeout: int | None) -> None:
     found = daemons.find(run_dir, PrimaryStatus, guest)
     if found is None:
         raise NoSuchDomainError(
@@ -54,7 +70,7 @@ def switchover(run_dir: Path, guest: str, to: str | None) -> str:
         )
     began = time.time()
     send_command(primary, requests.Switchover())
-    _await_exit(state_dir, primary, status)
+    _await_exit(primary, status, output, timeout)
     last = history.last_of("primary", state_dir).get(status.uuid)
     if last is None or last.time < began or last.code != problems.switched_over(None).code:
         raise DaemonError(
@@ -64,24 +80,23 @@ def switchover(run_dir: Path, guest: str, to: str | None) -> str:
     pause = "" if last.duration_ns is None else f" (paused for {last.duration_ns / 1e6:.0f} ms)"
     name, here = shlex.quote(status.name), socket.gethostname()
     namespace = " --namespace NAMESPACE_OF_THAT_SECONDARY" if status.hypervisor == "embedded" else ""
-    return (
-        f"{status.name} now runs on {peer}{pause}. It is not protected.\n"
-        f"To protect it, start `checkpointd secondary` here unless it is running, and run on {peer}:\n"
-        f"  checkpointd primary {name} --secondary {here}{namespace}"
-    )
+    output.line(f"{status.name} now runs on {peer}{pause}. It is not protected.")
+    output.line(f"To protect it, start `checkpointd secondary` here unless it is running, and run on {peer}:")
+    output.line(f"  checkpointd primary {name} --secondary {here}{namespace}")
 
 
-def _await_exit(state_dir: Path, primary: DaemonEntry, status: PrimaryStatus) -> None:
+def _await_exit(primary: DaemonEntry, status: PrimaryStatus, output: Output, timeout: int | None) -> None:
     """Wait until the primary has exited, which it does after it has destroyed the old domain."""
-    deadline = time.monotonic() + COMPLETION_TIMEOUT
-    while has_primary(state_dir, status.uuid):
+    began = time.monotonic_ns()
+    while has_primary(Path(primary.state_dir), status.uuid):
         with suppress(DaemonError):  # it is exiting
             status = switchover_status(primary)
-        if time.monotonic() > deadline:
-            raise DaemonError(
-                f"The switchover of {status.name} has not completed within {COMPLETION_TIMEOUT:g} s, and continues. "
-                f"{status.reason}"
+        if timeout is not None and time.monotonic_ns() - began >= timeout:
+            raise ProtectionLostError(
+                f"Timed out after {format_duration(timeout)}. The switchover of {status.name} continues. "
+                f"{status.reason or 'See `checkpointd status`.'}"
             )
+        output.progress(f"{status.name}: {status.reason or 'Preparing the switchover.'}")
         time.sleep(POLL)
 
 

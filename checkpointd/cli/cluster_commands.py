@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser, default_timeout: str = "no li
         "--timeout",
         type=parse_duration,
         metavar="TIME",
-        help=f"stop waiting after this time, and exit with code 14; the agents continue (default: {default_timeout})",
+        help=f"stop waiting after this time, and exit with code 14; the daemons continue (default: {default_timeout})",
     )
     arguments.add_state_dir(parser)
 

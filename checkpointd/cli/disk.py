@@ -98,7 +98,7 @@ def _accept(args: argparse.Namespace) -> None:
     from checkpointd.admin import ownership_overrides  # imported late, because the hotplug scripts must start quickly
     from checkpointd.daemon.agent_wake import wake_agent
 
-    guest = ownership_overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: not guest.is_standby)
+    guest = ownership_overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: not guest.is_replica)
     ownership_overrides.require_acceptable(guest, args.run_dir)
     print(
         f"{guest.quoted} will boot from its volumes as they are. It loses every write that is not on them, also "

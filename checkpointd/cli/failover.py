@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from checkpointd.admin.cluster.overrides import override
+from checkpointd.admin.ownership_commands import force
 from checkpointd.cli import arguments
 
 DESCRIPTION = """\
@@ -27,5 +27,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    print(override(args.run_dir, args.state_dir, args.guest, args.namespace, failover=True))
+    print(force(args.run_dir, args.state_dir, args.guest, args.namespace, use_replica=True))
     return 0

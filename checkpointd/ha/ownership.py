@@ -205,6 +205,11 @@ class Ownership:
         failover = self.failover
         return failover is not None and failover.is_of(self) and failover.phase is not FailoverPhase.FINISHED
 
+    @property
+    def awaits_etcd(self) -> bool:
+        """Whether etcd may still apply a claim or a relinquish of this host. Until then its copy must stay as it is."""
+        return self.arbiter is ArbiterKind.CLUSTER and (self.has_claim or self.never_ran)
+
     def has_booted_since(self, term: int) -> bool:
         """Return whether the guest has booted here since the failover that began `term`, also after an override."""
         return bool((self.failover and self.failover.booted) or (self.term > term and self.domain))
@@ -389,12 +394,10 @@ class Ownership:
         return replace(self, arbiter=ArbiterKind.CLUSTER, intent=0, colo=False)._adopted(host, record, peer)
 
     def left_cluster(self) -> Ownership:
-        """Return the record of a guest that has left the cluster. Idempotent. Raises OwnershipError while a claim or a
-        promotion is unresolved, because its compare-and-swap may still be applied.
-        """
+        """Return the record after leaving the cluster. Idempotent. Raises OwnershipError if it awaits_etcd."""
         if self.arbiter is ArbiterKind.PAIR:
             return self
-        if self.has_claim or self.never_ran:
+        if self.awaits_etcd:
             raise OwnershipError(
                 f"{self.display_name} stays in the cluster, because a failover to this host is in progress. Retry when "
                 "`checkpointd status` shows its result."

@@ -82,7 +82,7 @@ class OwnershipStore:
 
     def load(self, uuid: str) -> Ownership:
         """Return a guest's record, or a blank one (term 0) if there never was one. One that was removed or restored has
-        an unknown owner. Raises StateError.
+        an unknown copy. Raises StateError.
         """
         path = self.path(uuid)
         updates = _updates(path)  # first, because update() writes it last
@@ -155,7 +155,7 @@ class OwnershipStore:
             raise StateError(f"{self._directory} cannot be synced: {error.strerror}. Check its file system.") from error
 
     def replace_damaged(self, uuid: str) -> None:
-        """Replace a guest's record by one with an unknown owner, if it is damaged. Raises StateError and OSError."""
+        """Replace a guest's record by one with an unknown copy, if it is damaged. Raises StateError and OSError."""
         path = self.path(uuid)
         with self._locked(path):
             try:

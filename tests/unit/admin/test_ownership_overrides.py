@@ -68,8 +68,8 @@ def test_find_unknown_or_ambiguous_guest_is_refused(host: OwnedHost) -> None:
     OwnershipStore(host.state_dir, "a").update(WEB, lambda old: replace(old, name="web"))
     with pytest.raises(UsageError, match=r"2 records .* --namespace a"):
         ownership_overrides.find(host.state_dir, "web", None, lambda _: False)
-    assert ownership_overrides.find(host.state_dir, WEB, None, lambda guest: guest.is_standby).record == host.record
-    assert ownership_overrides.find(host.state_dir, "web", "a", lambda guest: guest.is_standby).records.namespace == "a"
+    assert ownership_overrides.find(host.state_dir, WEB, None, lambda guest: guest.is_replica).record == host.record
+    assert ownership_overrides.find(host.state_dir, "web", "a", lambda guest: guest.is_replica).records.namespace == "a"
 
 
 # -------------------------------------------------------------------- standalone

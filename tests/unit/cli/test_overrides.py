@@ -1,4 +1,4 @@
-"""`checkpointd failover`, `standalone` and `discard`, beside a fake daemon that records its commands."""
+"""`checkpointd failover`, `standalone`, `discard` and `switchover`, beside a fake daemon that records its commands."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.admin import ownership_overrides
+from checkpointd.admin import ownership_overrides, switchover
 from checkpointd.cli import main
 from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha.ownership import Copy, VolumeContent
-from checkpointd.util.errors import DaemonError, OwnershipError, UsageError
+from checkpointd.util.errors import DaemonError, OwnershipError, ProtectionLostError, UsageError
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
 WAITS = {
@@ -60,6 +60,7 @@ class Shell(OwnedHost):
             requests.Failover: partial(handle, "failover"),
             requests.Evict: partial(handle, "evict"),
             requests.Standalone: partial(handle, "standalone"),
+            requests.Switchover: partial(handle, "switchover", WEB),
         }
         server = self._stack.enter_context(ControlServer(self.state_dir, f"{role}-1", handlers))
         self.register(role, str(server.path))
@@ -172,3 +173,11 @@ def test_discard_on_a_secondary_drops_the_replica_of_memory(shell: Shell) -> Non
     assert shell.run("discard", "web", "--yes") == 0
     assert "the replica of its memory, epoch 7" in shell.output
     assert shell.commands == [("evict", True, Copy.STALE)]
+
+
+def test_switchover_in_pair_stops_waiting_at_the_timeout(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(switchover, "has_primary", lambda *_: True)
+    shell.daemon("primary", SERVED | {"state": "handed-over", "switching": True})
+    assert shell.run("switchover", "web", "--timeout", "1ms") == ProtectionLostError.exit_code
+    assert [sent[0] for sent in shell.commands] == ["switchover"]
+    assert "The switchover of web continues" in shell.output
