@@ -24,6 +24,7 @@ from checkpointd.primary import main, service
 from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import NoSuchDomainError, RefusedError
+from checkpointd.util.proc import identify
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
 from tests.support.clock import NEVER_NS
@@ -160,7 +161,7 @@ def test_messages_of_discarded_session_are_ignored(pair: Pair, caplog: pytest.Lo
 
     service._memory.take = held  # type: ignore[method-assign]  # keeps the loop busy
     assert busy.wait(LIMIT)
-    me = secondary.service._context.identity
+    me = identify()  # the secondary runs in this process
     discarded = service._peer.session.number
     welcome = messages.HelloAck(discarded, 1, 1, 1, False, 1 << 30, me)
     for word in (messages.ResyncRequest("audit"), welcome, messages.ResyncRequest("audit")):

@@ -129,10 +129,10 @@ def engine(directory: Path, run_dir: Path, timeout: float) -> None:
         output: Any = None  # a NetworkOutput
         for line in sys.stdin:
             match line.split():
-                case ["peer", host, port, key, public, secret, session]:
+                case ["peer", host, port, key, public, secret, session, arbiter]:
                     endpoint = Endpoint(host, key.encode(), int(port))
                     pair = KeyPair(public.encode(), secret.encode())
-                    handle.set_peer(PeerEndpoint(int(session), 1, ArbiterKind.PAIR, endpoint, pair))
+                    handle.set_peer(PeerEndpoint(int(session), 1, ArbiterKind(arbiter), endpoint, pair))
                     reply("ok")
                 case ["output", name]:  # redirect what the guest sends on this interface through the engine
                     path = state.path_of(run_dir, DOMID)

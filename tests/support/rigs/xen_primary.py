@@ -16,6 +16,7 @@ from checkpointd.devices.block.capture.nbd_machine import ServerState
 from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
+from checkpointd.util.domain_info import ArbiterKind
 from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
 from tests.support.fakes.file_domain import DOMID, KERNEL, PROGRAM, SERVER, UUID, FileDomain
 from tests.support.fakes.nbd import RemoteDevices
@@ -68,10 +69,12 @@ class PrimaryHost:
         assert engine.stdin is not None
         engine.stdin.write(command + "\n")
 
-    def set_peer(self, engine: subprocess.Popen[str], rig: Rig, session: int = SESSION) -> None:
+    def set_peer(
+        self, engine: subprocess.Popen[str], rig: Rig, session: int = SESSION, arbiter: ArbiterKind = ArbiterKind.PAIR
+    ) -> None:
         pair, end = rig.primary_keys.own(), rig.endpoint
         keys = f"{end.key.decode()} {pair.public.decode()} {pair.secret.decode()}"
-        self.send(engine, f"peer {end.host} {end.control_port} {keys} {session}")
+        self.send(engine, f"peer {end.host} {end.control_port} {keys} {session} {arbiter}")
         assert self.reply(engine) == "ok"
 
     def recovered(self) -> bool:

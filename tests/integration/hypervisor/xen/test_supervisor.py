@@ -16,10 +16,12 @@ from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net.state import OutputState
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.machine import CleanupDone
 from checkpointd.hypervisor.xen.recovery.supervisor import POLLS_PER_TICK, TICK, EngineMonitor
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import ProcessWatch, identify
 from checkpointd.wire.messages import (
@@ -267,6 +269,23 @@ def test_delayed_supervisor_leaves_next_engine_alone(host: PrimaryHost) -> None:
     assert isinstance(result, CleanupDone)
     assert result.done == []
     assert all(map(host.domain.has, ("suspended", "requested", "log", f"ioreq-{SERVER}")))
+
+
+def test_refusal_in_cluster_is_ignored_until_the_term_ends(
+    rig: Rig, host: PrimaryHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CHECKPOINTD_STATE_DIR", str(tmp_path / "state"))
+    records, first = OwnershipStore(tmp_path / "state"), TermRecord(1, "a", None, Cause.PROTECT)
+    records.update(UUID, lambda old: old.adopted_in_cluster("a", first, None))
+    answer(rig, EngineLost, Refused(SESSION, 2, "active", "it runs here"))
+    engine = host.engine()
+    host.set_peer(engine, rig, arbiter=ArbiterKind.CLUSTER)
+    engine.kill()
+    until(lambda: len(received(rig, EngineLost)) >= 3, "messages after the refusal")
+    records.update(UUID, lambda old: old.adopted_in_cluster("a", first.next("a", None, Cause.STANDBY), None))
+    host.wait_gone(host.supervisors[0])
+    assert not host.domain.has("paused")
+    assert host.recovered()
 
 
 def test_failover_pauses_local_guest_and_closes_start_gate(
