@@ -21,7 +21,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import FailoverRecord, Ownership
+from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import PAGE_SIZE, HostIdentity
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
@@ -35,7 +35,6 @@ from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.util import codec, failpoints
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, StateError
 from checkpointd.util.problem import Problem
 
@@ -96,19 +95,15 @@ class GuestTable:
                 driver.scan_disks(record)
 
     def follow(self, record: Ownership) -> GuestDriver | None:
-        """Return the guest's driver, if any, after it has taken over what the agent has changed in the record."""
-        driver = self.drivers.get(record.uuid)
-        if driver is not None and driver.managed:
+        """Return the guest's driver, if any, after it has received what other processes have changed in the record."""
+        if driver := self.drivers.get(record.uuid):
             driver.handle(ev.RecordLoaded(record))
-        elif driver is not None and record.arbiter is ArbiterKind.CLUSTER:
-            self.remove_driver(driver)
-            return None
         return driver
 
     def admit(self, record: Ownership) -> GuestDriver:
         """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
         if len(self.drivers) >= MAX_DOMAINS:
-            self.each(lambda driver: self.remove_driver(driver) if driver.is_obsolete else None)
+            self.each(lambda driver: self._remove_driver(driver) if driver.is_obsolete else None)
         if len(self.drivers) >= MAX_DOMAINS:
             raise CheckpointdError(
                 f"The secondary has reached its limit of {MAX_DOMAINS} guests. Use another secondary for this guest."
@@ -117,7 +112,7 @@ class GuestTable:
         self.publish(record.uuid)
         return driver
 
-    def remove_driver(self, driver: GuestDriver) -> None:
+    def _remove_driver(self, driver: GuestDriver) -> None:
         del self.drivers[driver.uuid], self._snapshots[driver.uuid]
         driver.disconnect()
         driver.close()
@@ -126,20 +121,13 @@ class GuestTable:
     def _recover_driver(
         self, record: Ownership, name: str, last: StateChange | None = None, worker: ReplicaWorker | None = None
     ) -> GuestDriver:
-        if (
-            record.arbiter is ArbiterKind.CLUSTER and record.failover
-        ):  # the last driver may have ended before the claim was synced
-            self._records.update(record.uuid, lambda unchanged: unchanged)
+        if record.failover:  # the last driver may have ended before its claim was synced
+            self._records.sync()
         name = name or record.name or (record.failover.name if record.failover else "")
-        return self._new_driver(record, name, record.failover, last, worker)
+        return self._new_driver(record, name, last, worker)
 
     def _new_driver(
-        self,
-        record: Ownership,
-        name: str = "",
-        unfinished: FailoverRecord | None = None,
-        last: StateChange | None = None,
-        worker: ReplicaWorker | None = None,
+        self, record: Ownership, name: str = "", last: StateChange | None = None, worker: ReplicaWorker | None = None
     ) -> GuestDriver:
         budget, failover_log = self._host.budget.account(), FailoverLog(self._records)
         worker = worker or ReplicaWorker(
@@ -163,7 +151,7 @@ class GuestTable:
         if name:
             self._metrics.name(record.uuid, name)
         metrics = self._metrics.domain(record.uuid)
-        return GuestDriver(record, self._host, self, worker, metrics, unfinished, last, name)
+        return GuestDriver(record, self._host, self, worker, metrics, last, name)
 
     def tick(self) -> None:
         """Run the timers of all guests, and end the quarantines that are due."""

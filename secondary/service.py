@@ -27,6 +27,7 @@ from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage, Ownership
+from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.term import TermRecord
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -34,13 +35,7 @@ from checkpointd.secondary import preflight
 from checkpointd.secondary.disk import quiesce
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest import event_queue as commands
-from checkpointd.secondary.guest.admission import (
-    LocalDomains,
-    NotReadyError,
-    refusal_code,
-    refuse_clone,
-    refuse_managed,
-)
+from checkpointd.secondary.guest.admission import LocalDomains, refusal_code, refuse_clone
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.fencer import create_fence
@@ -54,7 +49,7 @@ from checkpointd.secondary.guest.switchover import reply_from_record
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.cluster import admits
+from checkpointd.secondary.machine.states import arbiter_of
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util import codec, failpoints
 from checkpointd.util.clock import Clock
@@ -266,7 +261,7 @@ class SecondaryService:
         """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises
         FenceError or VolumeError.
         """
-        self._run_command(commands.ForceFailover(guest, self._clock()))
+        self._run_command(commands.ForceFailover(guest))
 
     def evict(self, guest: str, reason: str, replica: bool) -> None:
         """Close the volumes of `guest`, a UUID, and drop its memory, for `failover --force` and `discard`. A complete
@@ -310,12 +305,12 @@ class SecondaryService:
         or the guest has left the cluster: until then the replica may belong to a claim that has won.
         """
         record = self._records.load(guest)
-        if record.arbiter is ArbiterKind.CLUSTER and record.term < term:
+        if not record.is_past(ArbiterKind.CLUSTER, term - 1):  # only an agent sends this, so `term` is a cluster's
             raise OwnershipError(
                 f"The replica of {record.display_name} is not dropped, because this host has not adopted term {term}. "
                 "Check `checkpointd status`."
             )
-        if (driver := self._guests.drivers.get(guest)) and driver.managed:
+        if guest in self._guests.drivers:
             self._run_command(commands.ReloadRecord(guest, drops_replica=True))
             self._await_drop(guest)
 
@@ -406,22 +401,19 @@ class SecondaryService:
                 self._reload(guest)
                 reply.set_result(None)
             case commands.Claim():
-                self._reload(guest).on_command(command)
+                if (driver := self._reload(guest)) is None:
+                    raise OwnershipError(f"{guest} is not claimed: it has no replica here. Run `checkpointd status`.")
+                driver.on_command(command)
             case _ if driver:
                 driver.on_command(command)
             case _:
                 error = FenceError if isinstance(command, commands.ForceFailover) else StateError
                 raise error(f"This secondary has no replica of {guest}. Run `checkpointd status`.")
 
-    def _reload(self, guest: str) -> GuestDriver:
-        """Return a guest's driver, after it has received the stored record. Raises CheckpointdError."""
+    def _reload(self, guest: str) -> GuestDriver | None:
+        """Pass the stored record to the guest's driver, which a failover always has. Raises CheckpointdError."""
         record = self._records.load(guest)
-        driver = self._guests.follow(record)
-        if driver is None and record.arbiter is ArbiterKind.CLUSTER:
-            driver = self._guests.admit(record)
-        if driver is None or not driver.managed:
-            raise OwnershipError(f"{record.display_name} is not in a cluster. Nothing was changed.")
-        return driver
+        return self._guests.follow(record) or (self._guests.admit(record) if record.failover else None)
 
     # ------------------------------------------------------------ jobs, on other threads
 
@@ -552,13 +544,8 @@ class SecondaryService:
             arbiter=request.arbiter,
             term=request.adopted_term,
         )
-        if (
-            driver
-            and refusal is None
-            and request.arbiter is record.arbiter
-            and admits(record, peer.key.decode(), request.adopted_term)
-        ):
-            driver.handle(ev.BootPermitted(request.adopted_term))
+        if driver and refusal is None:
+            driver.handle(ev.BootPermitted(Sender(request.arbiter, peer.key.decode(), request.adopted_term)))
         extents = containment.extents_of(volumes) if refusal and refusal.code == RefusalCode.NOT_COMPARED else {}
         reply = messages.StartReply(refusal, extents)
         if request.discarded and driver is not None and record.conflict:
@@ -571,16 +558,16 @@ class SecondaryService:
         driver = self._guests.drivers.get(uuid)
         if self._guests.has_quarantined_replica(uuid) or (driver is not None and driver.on_handover(peer, header)):
             return
+        reply: messages.HandoverReply | None
         try:
             record = self._records.load(uuid)
         except StateError as error:
             reply = messages.HandoverReply(messages.HandoverOutcome.PENDING, Problem("record-unreadable", str(error)))
         else:
-            if record.arbiter is ArbiterKind.CLUSTER:
-                return
             guest_here = self._runs_other_domain(uuid, quiet=True)
             reply = reply_from_record(self._records, record, header.term, guest_here=guest_here)
-        self._server.send(peer, reply, session=header.session, term=header.term)
+        if reply:
+            self._server.send(peer, reply, session=header.session, term=header.term)
 
     def _on_unknown_supervisor(self, peer: Peer, header: Header, uuid: str) -> None:
         def is_running() -> bool:
@@ -603,13 +590,13 @@ class SecondaryService:
                     quarantine.on_hello(peer, hello)
                 return
             driver = self._guests.follow(record)
-            if hello.arbiter is ArbiterKind.CLUSTER and not self._admits_managed(peer, hello, record, driver):
-                return
-            if record.arbiter is ArbiterKind.CLUSTER and hello.arbiter is ArbiterKind.PAIR:
-                refuse_managed(info)
-            if driver is not None and driver.managed and hello.arbiter is ArbiterKind.PAIR:
-                self._guests.remove_driver(driver)
-                driver = None
+            arbiter, sender = arbiter_of(record), Sender(hello.arbiter, peer.key.decode(), hello.term)
+            if problem := arbiter.refusal(record, sender):
+                raise RefusedError(problem)
+            if not arbiter.admits(record, sender) or (driver and driver.machine.muted):
+                log.debug("%s: Ignored a HELLO of term %d from %s.", uuid, hello.term, peer.address)
+                self._dropped["HELLO"] += 1
+                return  # the engine repeats it
             idle = driver is None or driver.is_idle
             failed_over = driver is not None and driver.failed_over
             if self._stopping and idle:
@@ -618,13 +605,15 @@ class SecondaryService:
                 return  # the next process answers
             admitted = failed_over or (driver is not None and driver.ram_pages >= info.ram_pages)
             if problem := self._readiness.problem_without_blocking(info, admitted=admitted):
-                raise NotReadyError(problem)
+                raise RefusedError(problem)
             # The hypervisor is not queried for a guest that has a session or a replica here.
             here = self._runs_other_domain(uuid, identity_of(info), quiet=retry) if idle or failed_over else False
             if here is None:  # a wrong reply would pause the guest on the primary, or let it run twice
                 self._unanswered[uuid] = (peer, hello)
                 return
-            if here and not (record.generations or failed_over or hello.arbiter is ArbiterKind.CLUSTER):
+            if not arbiter.admits(record, sender, guest_here=here):
+                return
+            if here and not (record.generations or failed_over):
                 refuse_clone(info)  # otherwise the lineage of the two copies decides
             driver = driver or self._guests.admit(record)
         except CheckpointdError as error:
@@ -634,16 +623,6 @@ class SecondaryService:
             return
         self._metrics.name(uuid, info.name)
         driver.on_hello(peer, hello, record, guest_here=here)
-
-    def _admits_managed(self, peer: Peer, hello: messages.Hello, record: Ownership, driver: GuestDriver | None) -> bool:
-        """Return whether to answer the HELLO of a cluster's engine. It is never refused for its term: an early one is
-        repeated until this host has adopted that term, and the sender's agent stops an obsolete one.
-        """
-        if admits(record, peer.key.decode(), hello.term) and not (driver and driver.machine.muted):
-            return True
-        log.debug("%s: Ignored a HELLO of term %d from %s.", record.uuid, hello.term, peer.address)
-        self._dropped["HELLO"] += 1
-        return False
 
     # ------------------------------------------------------------ timers and state changes
 

@@ -23,24 +23,24 @@ class SecondaryState(StrEnum):
     WAITING = "waiting"  # no session has started in this process, and there is no replica
     SYNCING = "syncing"  # a session has started, and no epoch is committed yet
     STANDBY = "standby"  # the replica is one committed epoch
-    PROBING = (
-        "probing"  # the primary is unreachable: its host is probed, and fenced once all acked epochs are committed
-    )
     ENGINE_LOST = "engine-lost"  # the primary's host is up without an engine: waiting for a new one
-    FENCING = "fencing"  # the old guest is being stopped; only a failed fence leads back
-    PEER_LOST = "peer-lost"  # in a cluster: the primary is lost, and the agent has not requested a claim yet
-    CLAIMING = "claiming"  # in a cluster: acks have stopped; the replica's disks and the claim are being stored
-    CLAIMED = "claimed"  # in a cluster: the claim is stored, and the agent's compare-and-swap decides
-    PROMOTING = "promoting"  # the old guest is stopped: the term is stored, then the guest is started here
+    PEER_LOST = "peer-lost"  # the primary is lost, and the arbiter has not ordered a claim; the reason shows why not
+    CLAIMING = "claiming"  # acks have stopped for good; the replica's disks and the claim are being stored
+    CLAIMED = "claimed"  # the claim is stored, and the next record decides
+    PROMOTING = "promoting"  # this host is the owner, and starts the guest
     ACTIVE = "active"  # the guest runs here, started by this process or an earlier one
     ENDED = "ended"  # the guest was started here and no longer runs here
     INVALIDATED = "invalidated"  # the replica was discarded and will never be promoted
-    FAILED = "failed"  # fencing, storing the term or starting the guest has failed, and is retried
+    FAILED = "failed"  # starting the guest has failed, and is retried
     FAILOVER_INTERRUPTED = (
         "failover-interrupted"  # an earlier process died during or after fencing; there is no replica
     )
     QUARANTINED = "quarantined"  # after an internal error, the guest has no state machine (guest/quarantine.py)
 
+
+# States with a committed epoch and no claim, in which the primary can still continue its session.
+FOLLOWING = (SecondaryState.STANDBY, SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
+CLAIMS = (SecondaryState.CLAIMING, SecondaryState.CLAIMED)
 
 RoleState: TypeAlias = PrimaryState | SecondaryState
 
@@ -71,9 +71,7 @@ GUEST_STATES: Final[dict[RoleState, GuestState]] = {
     SecondaryState.WAITING: GuestState.UNKNOWN,
     SecondaryState.SYNCING: GuestState.SYNCING,
     SecondaryState.STANDBY: GuestState.PROTECTED,
-    SecondaryState.PROBING: GuestState.SWITCHING,
     SecondaryState.ENGINE_LOST: GuestState.BLOCKED,
-    SecondaryState.FENCING: GuestState.SWITCHING,
     SecondaryState.PEER_LOST: GuestState.SWITCHING,
     SecondaryState.CLAIMING: GuestState.SWITCHING,
     SecondaryState.CLAIMED: GuestState.SWITCHING,

@@ -33,3 +33,8 @@ class Problem:
             return _PLACEHOLDER.sub(lambda match: match[1] + shlex.quote(name), text)
 
         return Problem(self.code, filled(self.message), filled(self.hint))
+
+
+def sentence(text: object) -> str:
+    """Return an error text or a Problem with exactly one final full stop."""
+    return f"{str(text).rstrip('. ')}."

@@ -23,7 +23,7 @@ ProblemCode: TypeAlias = (
         "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped",
     ], "Cluster guest is switching or stopped"]
     | Annotated[Literal[
-        "engine-not-restarted", "claim-failed", "exit-awaits-agent", "claiming", "claimed",
+        "engine-not-restarted", "claimed",
     ], "Standby is waiting for the agent"]
     | Annotated[Literal["agent-unreachable"], "Host is down"]
     | Annotated[Literal["no-quorum"], "etcd has no quorum"]
@@ -50,11 +50,11 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["output-blocked", "invalidation-unconfirmed"], "Output is blocked"]
     | Annotated[Literal["guest-suspended", "guest-left-suspended"], "Guest is paused"]
     | Annotated[Literal[
-        "engine-lost", "engine-unreachable", "fence-withheld", "peer-timeout", "engine-restart-timeout", "engine-died",
+        "engine-lost", "engine-unreachable", "fence-withheld", "probing", "engine-restart-timeout", "engine-died",
         "no-control-socket", "host-unresponsive", "control-socket-reused",
     ], "Engine is lost"]
     | Annotated[Literal[
-        "primary-lost", "fence-failed", "replica-stale", "replica-suspect", "promotion-failed", "override-failed",
+        "fencing", "fence-failed", "replica-stale", "replica-suspect", "promotion-failed", "claiming", "claim-failed",
     ], "Failover failed"]
     | Annotated[Literal["secondary-vm-lost"], "Secondary VM was lost"]
     | Annotated[Literal["failover-interrupted"], "Failover was interrupted"]
@@ -106,7 +106,7 @@ ProblemCode: TypeAlias = (
     ], "COLO is not in effect"]
     | Annotated[Literal["daemon-unresponsive", "invalid-status", "daemon-error"], "Daemon is unresponsive"]
     | Annotated[Literal[
-        "exit-awaits-primary", "exit-awaits-failover", "exit-awaits-fence", "exit-awaits-start", "exit-leaves-failover",
+        "exit-awaits-primary", "exit-awaits-failover", "exit-awaits-start", "exit-leaves-failover",
     ], "Secondary does not exit"]
     | Annotated[Literal[
         "running", "replica", "peer-unreachable", "not-owner", "stale", "superseded", "restored", "volume-changed",

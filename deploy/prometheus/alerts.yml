@@ -82,10 +82,12 @@ groups:
             active` before you power that host on.
 
       - alert: CheckpointdFailoverFailed
-        # A failed step is retried every second, so one sample is not enough. Also covers an interrupted failover.
+        # A failed start is retried every second, so one sample is not enough. Also covers an interrupted failover,
+        # and one that has waited for a minute for its fence, its claim, etcd or an operator.
         expr: >-
           max by (domain, uuid, instance) (max_over_time(checkpointd_state{checkpointd_state=~"failed|failover-interrupted"}[1m])) == 1
-          and on (uuid, instance) checkpointd_state{checkpointd_state=~"fencing|promoting|failed|failover-interrupted"} == 1
+          and on (uuid, instance) checkpointd_state{checkpointd_state=~"promoting|failed|failover-interrupted"} == 1
+          or max by (domain, uuid, instance) (min_over_time(checkpointd_state{checkpointd_state=~"peer-lost|claiming|claimed"}[1m])) == 1
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#failover-failed"
@@ -97,7 +99,7 @@ groups:
       - alert: CheckpointdFenceFailed
         expr: >-
           sum by (domain, uuid, instance) (increase(checkpointd_fence_attempts_total{result="failed"}[10m])) > 0
-          and on (uuid, instance) checkpointd_state{checkpointd_state=~"fencing|failed"} == 1
+          and on (uuid, instance) checkpointd_state{checkpointd_state="peer-lost"} == 1
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#failover-failed"

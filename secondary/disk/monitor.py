@@ -24,7 +24,7 @@ class VolumesVerified:
 
 
 class VolumeMonitor:
-    """Runs GuestDisks.verify() on the disks thread: periodically, and before the old host is fenced."""
+    """Runs GuestDisks.verify() on the disks thread: periodically, and before a fence or a claim."""
 
     def __init__(self, disks: GuestDisks, jobs: JobQueue[VolumesVerified]) -> None:
         """`jobs`: of the disks thread."""
@@ -46,9 +46,9 @@ class VolumeMonitor:
         """Schedule the next periodic check."""
         self._due_ns = event.started_ns + INTERVAL_NS
 
-    def before_fence(self) -> Problem | None:
-        """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT. Call on the
-        fencing thread.
+    def before_failover(self) -> Problem | None:
+        """Return why the guest could not be started from the volumes now. Blocks for at most FENCE_TIMEOUT. Call it in
+        one job at a time, and not on the disks thread.
         """
         if not self._disks.are_open:
             return None

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.domain_info import identity_of
-from checkpointd.util.errors import CheckpointdError, HypervisorError, OwnershipError, StateError
+from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
 from checkpointd.util.problem import Problem, ProblemCode
 
 log = logging.getLogger(__name__)
@@ -18,8 +18,8 @@ log = logging.getLogger(__name__)
 DOMAIN_CACHE_NS = 500_000_000  # one listing of the domains serves all guests for this long
 
 
-class NotReadyError(CheckpointdError):
-    """The readiness check has refused a guest."""
+class RefusedError(CheckpointdError):
+    """The readiness check or the arbiter has refused a guest."""
 
     def __init__(self, problem: Problem) -> None:
         super().__init__(str(problem))
@@ -34,21 +34,11 @@ def refuse_clone(info: DomainInfo) -> NoReturn:
     )
 
 
-def refuse_managed(info: DomainInfo) -> NoReturn:
-    """Raise OwnershipError for the primary of a pair whose guest belongs to this host's cluster."""
-    raise OwnershipError(
-        f"{info.name} belongs to the cluster of the secondary's host. To protect it in a pair, run `checkpointd "
-        f"unprotect {info.name}` first."
-    )
-
-
 def refusal_code(error: CheckpointdError) -> ProblemCode:
     """Return the code of the REFUSED message for this error (docs/reference/wire-protocol.md)."""
     match error:
-        case NotReadyError():
+        case RefusedError():
             return error.problem.code
-        case OwnershipError():
-            return "managed"
         case StateError():
             return "state"
         case HypervisorError():

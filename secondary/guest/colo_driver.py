@@ -17,7 +17,7 @@ from checkpointd.secondary.colo import machine as colo
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.colo.instance import VmInstance, log_bug
 from checkpointd.secondary.guest.engine_connections import Connections
-from checkpointd.secondary.guest.event_queue import EventQueue
+from checkpointd.secondary.guest.event_queue import GuestJobs
 from checkpointd.secondary.guest.host import Guests, Host
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import PROMOTED, SecondaryMachine
@@ -66,8 +66,7 @@ class SecondaryVmDriver:
         guests: Guests,
         replica: SecondaryMachine,
         worker: ReplicaWorker,
-        replica_jobs: JobQueue[ColoEvent],
-        events: EventQueue[ColoEvent],
+        jobs: GuestJobs[ColoEvent],
         connections: Connections,
         metrics: ReplicaMetrics,
     ) -> None:
@@ -78,11 +77,11 @@ class SecondaryVmDriver:
         self._guests = guests
         self._replica = replica
         self._worker = worker
-        self._replica_jobs = replica_jobs
-        self._events = events
+        self._replica_jobs = jobs.replica
+        self._events = jobs.events
         self._connections = connections
         self._metrics = metrics
-        self._jobs = JobQueue(job_thread(f"rollback-{uuid[:8]}"), events)
+        self._jobs = JobQueue(job_thread(f"rollback-{uuid[:8]}"), jobs.events)
         self._instance: VmInstance | None = None
         self._comparator: Comparator | None = None  # for all rollbacks of `_instance`
         self._watched_fd: int | None = None  # the VM's, while it is compared

@@ -1,8 +1,7 @@
 """Executes the instructions of one guest's state machine, and reports their results to it as events.
 
 The driver runs on the server thread, one event at a time. Blocking work is a job on one of the guest's threads, so that
-heartbeats are always answered: *replica* (admit, commit, digests, start), *disks* (sync), *fencer* (probe, fence) and
-*record* (each write of the ownership record). A job returns an event, which reaches _dispatch() through the queue.
+heartbeats are always answered. A job returns an event, which reaches _dispatch() through the queue (event_queue.py).
 """
 
 from __future__ import annotations
@@ -11,28 +10,32 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, assert_never
+from typing import TYPE_CHECKING
 
 from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.states import CLAIMS
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import aged
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.fencing.base import FenceResult, NoFence
-from checkpointd.ha.ownership import Copy, FailoverRecord, Ownership
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
+from checkpointd.ha.standby.problems import HANDOVER_WITHOUT_REPLICA
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
 from checkpointd.secondary.disk.monitor import VolumeMonitor, VolumesVerified
 from checkpointd.secondary.disk.quiesce import Quiesced, VolumeQuiescer
 from checkpointd.secondary.guest import event_queue as commands
-from checkpointd.secondary.guest.colo_driver import ColoEvent, SecondaryVmDriver, VmCreated, VmReadable
+from checkpointd.secondary.guest.colo_driver import SecondaryVmDriver, VmCreated, VmReadable
 from checkpointd.secondary.guest.engine_connections import Connections
-from checkpointd.secondary.guest.event_queue import EventQueue
-from checkpointd.secondary.guest.fencer import Fencer, store_claim, store_override
+from checkpointd.secondary.guest.event_queue import EventQueue, GuestJobs
+from checkpointd.secondary.guest.events import ConflictStored, GuestEvent, JobsDone, PollDone, ReplyReady
+from checkpointd.secondary.guest.failover_driver import FailoverDriver, WritePrepared
+from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.host import Guests, Host, ReplicaFacts
 from checkpointd.secondary.guest.liveness import PeerLiveness
 from checkpointd.secondary.guest.monitor import (
@@ -48,30 +51,20 @@ from checkpointd.secondary.guest.receiver import (
     FramePrefetched,
     PartCommitted,
     PartRejected,
-    ReceiverEvent,
 )
 from checkpointd.secondary.guest.record_writer import store_conflict
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.guest.switchover import SwitchoverResponder
 from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.secondary.machine import (
-    PROMOTED,
-    ClusterMachine,
-    FailoverPolicy,
-    SecondaryMachine,
-    SecondaryState,
-    problems,
-)
+from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.cluster import CLAIMS
 from checkpointd.secondary.machine.handshake import has_live_session
-from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
 from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
-from checkpointd.util.errors import FenceError, OwnershipError, StateError, VolumeError
-from checkpointd.util.jobs import JobQueue, job_thread
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.errors import FenceError, OwnershipError, VolumeError
+from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header, Kind
@@ -91,61 +84,6 @@ EVENTS_LOGGED = 20  # with an alarm that indicates a bug
 READY_STATES = (SecondaryState.WAITING, SecondaryState.STANDBY, *PROMOTED, SecondaryState.INVALIDATED)
 
 
-@dataclass(frozen=True, slots=True)
-class ReplyReady:
-    """A job has computed a message for the primary of `session`."""
-
-    session: int
-    message: messages.ContentRequest | messages.RegionsReply
-
-
-@dataclass(frozen=True, slots=True)
-class DisksReady:
-    """The volumes have the state of the copy to promote, unless there is a `problem`."""
-
-    step: ev.StoreTerm | ev.StoreClaim
-    problem: Problem | ev.SecondaryVmEnded | None
-    verified: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class ConflictStored:
-    """A split brain is in the record, so `status` shows it once the refused engine has exited."""
-
-    refusal: ev.SendRefused
-
-
-@dataclass(frozen=True, slots=True)
-class PollDone:
-    running: bool | None  # see LocalDomains.runs_promoted()
-
-
-@dataclass(frozen=True, slots=True)
-class JobsDone:
-    """`command` has waited for the jobs of all threads but the `remaining` ones."""
-
-    command: commands.Command
-    remaining: Sequence[JobQueue[JobsDone]]
-
-
-GuestEvent = (
-    ev.SecondaryEvent
-    | ev.Alarm
-    | ReceiverEvent
-    | ColoEvent
-    | MonitorEvent
-    | DisksSynced
-    | VolumesVerified
-    | Quiesced
-    | DigestsComputed
-    | ReplyReady
-    | DisksReady
-    | ConflictStored
-    | PollDone
-    | JobsDone
-)
-
-
 class GuestDriver:
     """Connects one guest's state machine to the network, the replica, the fence and the metrics."""
 
@@ -156,20 +94,16 @@ class GuestDriver:
         guests: Guests,
         worker: ReplicaWorker,
         metrics: ReplicaMetrics,
-        unfinished: FailoverRecord | None = None,
         last: StateChange | None = None,
         name: str = "",
     ) -> None:
-        """`unfinished` and `last`: the interrupted failover and the last state change of an earlier process."""
+        """`last`: the last state change of an earlier process."""
         timeouts, clock = host.timeouts, host.clock
         self.uuid = uuid = record.uuid
-        self.managed = managed = (
-            record.arbiter is ArbiterKind.CLUSTER
-        )  # a guest that joins or leaves a cluster gets a new driver
         policy = FailoverPolicy(host.options.engine_restart_timeout, min(timeouts.fence_ns, LATE_FENCE_NS))
-        self.machine = ClusterMachine(policy, record) if managed else SecondaryMachine(policy, record, unfinished)
+        self.machine = SecondaryMachine(policy, record)
         self.trace = EventTrace()
-        self._reporter = GuestReporter(uuid, self.machine, name, unfinished, last, clock)
+        self._reporter = GuestReporter(uuid, self.machine, name, last, clock)
         self._liveness = PeerLiveness(self.machine, timeouts, clock, partial(guests.neighbours, uuid))
         self._connections = Connections(self.machine, host.server)
         self._host = host
@@ -177,29 +111,24 @@ class GuestDriver:
         self._clock = clock
         self._worker = worker
         self._metrics = metrics
-        self._events = events = EventQueue[GuestEvent](host.server, self._on_queued)
-        self._replica_jobs = JobQueue(job_thread(f"replica-{uuid[:8]}"), events)
-        self._disk_jobs = JobQueue(job_thread(f"disks-{uuid[:8]}"), events)
-        self._fencer_jobs = JobQueue(job_thread(f"fencer-{uuid[:8]}"), events)
-        self._record_jobs = JobQueue(host.records.thread(uuid), events)
-        make_fence = (lambda *_: NoFence()) if managed else host.make_fence
-        self._fencer = Fencer(uuid, FailoverLog(host.records), make_fence, timeouts.fence_ns / 1e9, clock)
-        self._monitor = FailoverMonitor(uuid, host, self._fencer, worker, self._fencer_jobs, events)
-        self._receiver = EpochReceiver(self.machine, worker, self._replica_jobs, self._connections, metrics)
-        self._flusher = DiskFlusher(worker.disks, self._disk_jobs)
-        self._volume_monitor = VolumeMonitor(worker.disks, self._disk_jobs)
-        self._quiescer = VolumeQuiescer(worker.disks, self._disk_jobs, clock)
-        self._switchover = SwitchoverResponder(self.machine, host.server)
-        self._colo = SecondaryVmDriver(
-            uuid, host, guests, self.machine, worker, self._replica_jobs, events, self._connections, metrics
+        self._jobs = jobs = GuestJobs[GuestEvent](uuid, host.records, EventQueue(host.server, self._on_queued))
+        self._fencer = Fencer(uuid, FailoverLog(host.records), host.make_fence, timeouts.fence_ns / 1e9, clock)
+        self._monitor = FailoverMonitor(uuid, host, self._fencer, worker, jobs)
+        self._receiver = EpochReceiver(self.machine, worker, self._jobs.replica, self._connections, metrics)
+        self._flusher = DiskFlusher(worker.disks, self._jobs.disks)
+        self._volume_monitor = VolumeMonitor(worker.disks, self._jobs.disks)
+        self._quiescer = VolumeQuiescer(worker.disks, self._jobs.disks, clock)
+        self._failover = FailoverDriver(
+            host, self.machine, self._liveness, self._fencer, worker, self._volume_monitor, jobs
         )
+        self._switchover = SwitchoverResponder(self.machine, host.server)
+        self._colo = SecondaryVmDriver(uuid, host, guests, self.machine, worker, jobs, self._connections, metrics)
         self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall: Problem | None = None  # of the storage, at the last tick
         self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
         self._next_poll_ns: int | None = 0  # of the promoted guest; None: a poll is in progress
         self._failover_cause = "peer-timeout"  # for the metrics
-        self._defect_since_ns = 0  # an operator's earlier override does not cover the replica's latest defect
         self.peer_connected = False  # at the last punctual tick
         self._ready = False  # to fail over, according to the last status
         self._in_event = False  # see _publishing()
@@ -262,7 +191,7 @@ class GuestDriver:
         return self._connections.owns(peer.key, header.session, header.term)
 
     def liveness_in(self, scope: HostIdentity) -> PeerLiveness | None:
-        """Return the primary's liveness if its guest runs in this machine or process. Thread-safe."""
+        """Return the primary's liveness if its guest runs in this machine or process."""
         return self._liveness if self._liveness.is_on(scope) else None
 
     def may_need_fence(self, since_ns: int) -> bool:
@@ -280,12 +209,11 @@ class GuestDriver:
 
     def supervisor_refusal(self, session: int, is_running: Callable[[], bool]) -> messages.Refused | None:
         """Return the reply to a supervisor without a session, if the guest has failed over. There is none if the guest
-        has since left this host and the supervisor belongs to a later engine, or in a cluster: there the agent
-        stops a stale guest.
+        has since left this host and the supervisor belongs to a later engine, or if the machine is muted.
         """
         machine = self.machine
         later_engine = machine.state in PROMOTED and machine.session.number != session
-        if self.managed or not machine.failed_over or (later_engine and not is_running()):
+        if machine.muted or not machine.failed_over or (later_engine and not is_running()):
             return None
         return messages.Refused(session, machine.term, "active", str(machine.reason))
 
@@ -400,21 +328,21 @@ class GuestDriver:
                 self._handle(self._receiver.query(epoch, part))
             case messages.ContentReply(content) if self._content_request and has_live_session(self.machine):
                 self._content_request = None
-                self._replica_jobs.submit(self._open_disks, self._hello, peer.address, content)
+                self._jobs.replica.submit(self._open_disks, self._hello, peer.address, content)
             case messages.RegionsRequest():
-                self._disk_jobs.submit(self._read_regions, self._hello, message)
+                self._jobs.disks.submit(self._read_regions, self._hello, message)
             case messages.Invalidate(reason, keep_pages, split_brain):
                 self._handle(ev.InvalidateReceived(session, reason, keep_pages))
                 if split_brain and self.state is SecondaryState.INVALIDATED:  # the primary exits, and cannot report it
                     self._raise_new_alarm(split_brain)
-                    self._record_jobs.submit(store_conflict, self._host.records, self.uuid, self.name, split_brain)
+                    self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, split_brain)
             case messages.End(reason, disks):
                 self._handle(ev.EndReceived(session, reason, disks))
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
             case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # otherwise it is repeated
-                self._replica_jobs.submit(self._worker.prepare)
+                self._jobs.replica.submit(self._worker.prepare)
                 self._monitor.check_switchover(self._hello.info)
 
     def on_handover(self, peer: Peer, header: Header) -> bool:
@@ -423,7 +351,7 @@ class GuestDriver:
             failpoints.point("secondary.handover")
             self._handover_ns = self._clock()
         self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header)))
-        return self.managed or self._switchover.on_handover(peer, header)  # a cluster replies by its record
+        return self.machine.muted or self._switchover.on_handover(peer, header)
 
     def on_bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
         """Handle a bulk frame of the current session and term. Raises FrameError."""
@@ -444,7 +372,7 @@ class GuestDriver:
 
     def _on_heartbeat(self, heartbeat: messages.Heartbeat) -> None:
         self._liveness.on_heartbeat(heartbeat, f"{self.label} at {self._reporter.address}")
-        if self.state not in (SecondaryState.PROMOTING, *PROMOTED):
+        if not (self.machine.has_claimed or self.state in PROMOTED):
             disks = self._worker.disks
             facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready)
             self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *facts))
@@ -452,7 +380,7 @@ class GuestDriver:
     def _send_digests(self, peer: Peer) -> None:
         if self._digests:
             self._digests.cancel()
-        self._digests = DigestSender(self._hello, self._worker, self._replica_jobs, self._host.server, peer)
+        self._digests = DigestSender(self._hello, self._worker, self._jobs.replica, self._host.server, peer)
 
     @property
     def _hello(self) -> messages.Hello:
@@ -484,16 +412,16 @@ class GuestDriver:
             self._digests.tick()
         checking = self.state in REPLICATING and self._monitor.check_if_due(self._hello.info, now_ns)
         if checking and self.state is SecondaryState.STANDBY:
-            self._replica_jobs.submit(self._sync_image)
-            self._replica_jobs.submit(self._worker.prepare)  # in case the prepared domain has died
+            self._jobs.replica.submit(self._sync_image)
+            self._jobs.replica.submit(self._worker.prepare)  # in case the prepared domain has died
         if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
             self._next_poll_ns = None
-            self._fencer_jobs.submit(lambda: PollDone(self._host.domains.runs_promoted(self.uuid)))
+            self._jobs.fencer.submit(lambda: PollDone(self._host.domains.runs_promoted(self.uuid)))
         if unreachable_ns is None:
             return
         if unreachable_ns > MAX_UNREACHABLE_NS and self._worker.in_memory:
             self._drop_partial_copy()
-        waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED)
+        waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
         self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
 
     def _tick_liveness(self, now_ns: int) -> int | None:
@@ -550,7 +478,7 @@ class GuestDriver:
         match event:
             case FramePrefetched(prefetcher):
                 prefetcher.on_prefetched()
-            case ev.SecondaryEvent():
+            case _ if isinstance(event, ev.SecondaryEvent):
                 self._run_machine(event)
                 result = self._colo.follow()
             case AdmissionDone():
@@ -575,8 +503,10 @@ class GuestDriver:
                 self._on_reply_ready(event)
             case FenceChecked() | HostChecked() | SwitchoverChecked():
                 self._on_checked(event)
-            case DisksReady():
-                result = self._on_disks_ready(event)
+            case WritePrepared():
+                if event.vm_ended:
+                    self._run_machine(event.vm_ended)
+                result = self._failover.on_write_prepared(event)
             case ConflictStored(refusal):
                 self._connections.refuse(refusal.session, refusal.code, refusal.text)
             case PollDone(running):
@@ -584,8 +514,6 @@ class GuestDriver:
                 result = None if running is None else ev.GuestPolled(running, self._clock())
             case JobsDone(command, remaining):
                 self._await_jobs(command, remaining)
-            case ev.Alarm():
-                self._execute(event)
             case _:
                 self._status_changed = True
                 result = self._colo.handle(event)
@@ -597,20 +525,24 @@ class GuestDriver:
                 event = replace(event, neighbour_age=self._liveness.neighbour_age())
             case ev.FenceDone():
                 self._metrics.fence_attempt(event.result.fenced)
+                self._monitor.check_soon()
             case ev.StartFailed() if event.memory_lost:
                 self._receiver.reset()
-        before, defects = self.state, self.machine.defects
+        before, code = self.state, self._reason_code
         self._status_changed = True
         instructions = self.machine.handle(event)
-        if self.machine.defects != defects:
-            self._defect_since_ns = self._clock()
         self.trace.record(event, instructions, self.state)
         for instruction in instructions:
             self._execute(instruction)
-        if self.state is not before:
+        # The reasons of `peer-lost` are the steps of the arbiter, which belong in the history too.
+        if self.state is not before or (before is SecondaryState.PEER_LOST and self._reason_code != code):
             self._on_state_change(before, self.state)
         if isinstance(event, ev.CommitDone | ev.CommitFailed):
             self._receiver.after_commit()
+
+    @property
+    def _reason_code(self) -> str | None:
+        return self.machine.reason.code if self.machine.reason else None
 
     def _on_state_change(self, before: SecondaryState, after: SecondaryState) -> None:
         detector, now_ns = self._liveness.detector, self._clock()
@@ -624,7 +556,7 @@ class GuestDriver:
             self._failover_cause = "engine-lost"
         elif after is SecondaryState.STANDBY:
             self._failover_cause = "peer-timeout"
-            if before not in (SecondaryState.PROBING, SecondaryState.PEER_LOST):
+            if before is not SecondaryState.PEER_LOST:
                 self._monitor.check_soon()
         elif started:
             if self.machine.handover:
@@ -642,8 +574,8 @@ class GuestDriver:
             case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
                 conflict = Problem(step.code, text)
                 self._raise_new_alarm(conflict)
-                self._record_jobs.submit(store_conflict, self._host.records, self.uuid, self.name, conflict)
-                self._record_jobs.put_when_done(ConflictStored(step))
+                self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, conflict)
+                self._jobs.record.put_when_done(ConflictStored(step))
             case ev.SendRefused(session, code, text):
                 self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
             case ev.SendAck(epoch, part, final):
@@ -670,32 +602,12 @@ class GuestDriver:
             case ev.DropReplica(keep_pages, ended):
                 self._receiver.drop(keep_pages=keep_pages, ended=ended)
             case ev.FlushDisks(session):
-                self._replica_jobs.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()))
+                self._jobs.replica.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()))
             case ev.SuspendSession():
                 self._receiver.suspend()
-            case ev.ProbePeer(attempt):
-                self._fencer_jobs.submit(self._fencer.probe, attempt, self._last_contact_ns())
-            case ev.FencePeer(attempt):
-                self._fence(attempt, self._last_contact_ns(), override_only=False)
-            case ev.RequireOverride(attempt, _, defects):
-                since_ns = max(self._last_contact_ns(), self._defect_since_ns if defects else 0)
-                self._fence(attempt, since_ns, override_only=True)
-            case ev.StoreTerm(copy=Copy.STALE):
-                self._record_jobs.submit(self._fencer.store_term, step)
-            case ev.StoreTerm() | ev.StoreClaim():
-                # The volumes must have every acked write, even if this process dies right after storing it.
-                self._replica_jobs.submit(self._flush_disks, step)
-            case ev.StoreOverride(term):
-                self._record_jobs.submit(self._store_override, term)
-                self._record_jobs.submit(self._load_record)
             case ev.StartGuest():
-                self._start_guest(step)
-            case ev.ResumeFailover():
-                self._replica_jobs.submit(self._worker.resume)
-            case ev.Relinquish(term, epoch):
-                self._replica_jobs.submit(self._worker.relinquish, term, epoch)
-            case ev.ClearFailoverRecord():
-                self._record_jobs.submit(self._fencer.clear_record)
+                self._log_start(step)
+                self._failover.execute(step)
             case ev.Alarm(problem, with_trace):
                 self._raise_alarm(problem)
                 if with_trace:
@@ -709,7 +621,7 @@ class GuestDriver:
             case ev.LogExitDelay(problem, urgent):
                 log.log(logging.ERROR if urgent else logging.INFO, "%s: %s", self.label, self._reporter.named(problem))
             case _:
-                assert_never(step)
+                self._failover.execute(step)
 
     def _start_session(self, step: ev.BeginSession) -> None:
         peer, hello = self._connections.start_session(step)
@@ -721,10 +633,9 @@ class GuestDriver:
         self._receiver.start_session(hello)
         self._liveness.start_session(hello.info.host)
         self._content_request = None
-        self._fencer.describe(hello.info, peer.address)
-        self._record_jobs.submit(self._fencer.clear_record)  # the guest runs, so an interrupted failover is obsolete
-        self._replica_jobs.submit(self._open_session, hello, peer.address)
-        self._monitor.start_session(hello.info, peer.address)
+        self._failover.execute(ev.ClearFailoverRecord())  # the guest runs, so an interrupted failover is obsolete
+        self._jobs.replica.submit(self._open_session, hello, peer.address)
+        self._monitor.start_session(hello.info, peer.address, needs_fence=self.machine.arbiter.needs_fence)
 
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
         hello = self._connections.accept(step.session)
@@ -742,31 +653,10 @@ class GuestDriver:
             )
         )
 
-    def _last_contact_ns(self) -> int:
-        return self._clock() - (self._liveness.message_age_ns or 0)
-
-    def _fence(self, attempt: int, since_ns: int, *, override_only: bool) -> None:
-        term, epoch, liveness = self.machine.term + 1, self.machine.session.replica_epoch, self._liveness
-        assert epoch is not None, "fencing requires a committed epoch"
-        unreachable, new_hello = self.machine.peer.unreachable_ns > 0, self._connections.watch_for_hello()
-        last_message_ns = liveness.detector.last_message_ns if liveness.detector else 0
-
-        def returned() -> bool:
-            # A new engine always counts. Messages of the session count only if it had timed out.
-            return (unreachable and liveness.contact_since(last_message_ns)) or new_hello()
-
-        def fence() -> ev.FenceDone:
-            if problem := self._volume_monitor.before_fence():  # the old guest would be stopped in vain
-                return ev.FenceDone(attempt, FenceResult(False, str(problem)), self._clock())
-            return self._fencer.fence(attempt, term, epoch, since_ns, override_only=override_only, returned=returned)
-
-        self._fencer_jobs.submit(fence)
-
-    def _start_guest(self, step: ev.StartGuest) -> None:
+    def _log_start(self, step: ev.StartGuest) -> None:
         level = logging.DEBUG if self._reporter.retrying else logging.INFO
         action = "Promoting the secondary VM, which has run" if step.secondary_vm else "Starting the guest"
         log.log(level, "%s: %s from epoch %d.", self.label, action, step.epoch)
-        self._replica_jobs.submit(self._worker.start, self.machine.term, secondary_vm=step.secondary_vm)
 
     def _raise_alarm(self, problem: Problem) -> None:
         self._status_changed = True
@@ -794,27 +684,6 @@ class GuestDriver:
         problem = self._worker.sync()
         return ev.ReplicaDamaged(problem) if problem else None
 
-    def _flush_disks(self, step: ev.StoreTerm | ev.StoreClaim) -> DisksReady:
-        return DisksReady(step, self._worker.flush_vm_disks() if step.secondary_vm else self._worker.flush_disks())
-
-    def _verify_disks(self, step: ev.StoreClaim) -> DisksReady:
-        failpoints.point("secondary.before-claim")
-        return DisksReady(step, self._volume_monitor.before_fence(), verified=True)
-
-    def _store_claim(self, step: ev.StoreClaim) -> ev.ClaimStored | ev.ClaimFailed:
-        problem = store_claim(self._host.records, self.uuid, step)
-        return ev.ClaimFailed(step.term, str(problem), self._clock()) if problem else ev.ClaimStored(step.term)
-
-    def _store_override(self, term: int) -> ev.Alarm | None:
-        problem = store_override(self._host.records, self._host.options.run_dir, self.uuid, term)
-        return ev.Alarm(problem) if problem else None
-
-    def _load_record(self) -> ev.RecordLoaded | ev.Alarm:
-        try:
-            return ev.RecordLoaded(self._host.records.load(self.uuid))
-        except StateError as error:
-            return ev.Alarm(Problem("record-unreadable", str(error)))
-
     # ------------------------------------------------------------ results of jobs
 
     def _on_reply_ready(self, event: ReplyReady) -> None:
@@ -837,23 +706,6 @@ class GuestDriver:
             self._raise_alarm(problem)
         return None
 
-    def _on_disks_ready(self, event: DisksReady) -> GuestEvent | None:
-        step, problem = event.step, event.problem
-        if isinstance(problem, ev.SecondaryVmEnded):
-            self._run_machine(problem)
-            problem = Problem("secondary-vm-lost", f"The secondary VM has ended: {problems.sentence(problem.text)}")
-        if isinstance(step, ev.StoreTerm):
-            if problem:
-                return ev.TermFailed(str(problem), self._clock())
-            self._record_jobs.submit(self._fencer.store_term, step)
-        elif problem:
-            return ev.ClaimFailed(step.term, str(problem), self._clock())
-        elif event.verified:
-            self._record_jobs.submit(self._store_claim, step)
-        else:
-            self._fencer_jobs.submit(self._verify_disks, step)
-        return None
-
     def _on_checked(self, event: MonitorEvent) -> None:
         match event:
             case FenceChecked() if problem := self._monitor.on_fence_checked(event):
@@ -866,7 +718,7 @@ class GuestDriver:
                     log.info("%s: This host is ready for failover.", self.label)
             case SwitchoverChecked(problem):
                 if self.state is not SecondaryState.STANDBY or not self.machine.accepts_epochs:
-                    problem = problem or self.machine.reason or problems.HANDOVER_WITHOUT_REPLICA
+                    problem = problem or self.machine.reason or HANDOVER_WITHOUT_REPLICA
                 self._send(messages.SwitchoverReply(problem))
 
     # ------------------------------------------------------------ commands
@@ -874,10 +726,10 @@ class GuestDriver:
     def on_command(self, command: commands.Command) -> None:
         """Execute a command, and reply now or once its jobs are done. Raises CheckpointdError to refuse it."""
         # In this order, because the result of each thread's job may lead to a job of the next.
-        threads = (self._replica_jobs, self._fencer_jobs, self._record_jobs)
+        threads = (self._jobs.replica, self._jobs.fencer, self._jobs.record)
         match command:
             case commands.ForceFailover():
-                self._force_failover(command.now_ns)
+                self._force_failover()
                 command.reply.set_result(None)
             case commands.Claim():
                 self._claim(command.term)
@@ -905,10 +757,8 @@ class GuestDriver:
         else:
             command.reply.set_result(not self._worker.disks.are_open)
 
-    def _force_failover(self, now_ns: int) -> None:
-        """Accept an operator's confirmation at `now_ns` in place of the fence. Raises FenceError if no failover awaits
-        it, and VolumeError if the guest could not start from its volumes.
-        """
+    def _force_failover(self) -> None:
+        """Raises FenceError if no failover awaits an override, and VolumeError if the guest could not start."""
         if not self.machine.can_force:
             raise FenceError(f"No failover of {self.label} is waiting for a fence. Run `checkpointd status`.")
         if problem := self._worker.disks.volume_problem or self._worker.disks.stall:
@@ -916,12 +766,10 @@ class GuestDriver:
                 f"Cannot start the guest: {problems.sentence(problem)} Restore access to the original volume and "
                 f"retry. To start the guest on the other host instead, run `checkpointd discard {self.uuid}` here."
             )
-        self._fencer.forced_ns = now_ns
-        if self.managed:
-            self.handle(ev.ClaimRequested(self.machine.term, forced=True))
+        self.handle(ev.OverrideRequested())
 
     def _claim(self, term: int) -> None:
-        """Begin the claim of a managed guest, unless it has begun. Raises OwnershipError if it cannot."""
+        """Begin the claim that the agent requests, unless it has begun. Raises OwnershipError if it cannot."""
         self.handle(ev.ClaimRequested(term))
         if self.machine.term != term or self.state not in CLAIMS:
             raise OwnershipError(
@@ -931,7 +779,7 @@ class GuestDriver:
 
     def scan_disks(self, record: Ownership) -> None:
         """Read the state in which an earlier process left the guest's volumes, for status."""
-        self._replica_jobs.submit(self._worker.disks.load_stored_state, record.name, record.replicas)
+        self._jobs.replica.submit(self._worker.disks.load_stored_state, record.name, record.replicas)
 
     def may_exit(self, *, may_request: bool) -> bool:
         """Advance the daemon's shutdown (see ev.ExitRequested), and return whether this guest allows the exit."""
@@ -944,11 +792,11 @@ class GuestDriver:
     def close(self) -> None:
         """Free everything and join the threads. Call it on the server thread, or after that has ended."""
         try:
-            self._fencer_jobs.close(self._fencer.close)
+            self._jobs.fencer.close(self._fencer.close)
         finally:
-            self._replica_jobs.close(self._worker.close)
+            self._jobs.replica.close(self._worker.close)
             self._colo.close()
-            self._disk_jobs.close()
+            self._jobs.disks.close()
             self._monitor.close()
         self._receiver.reset()
 
@@ -966,10 +814,11 @@ class GuestDriver:
 
     def disconnect(self) -> None:
         """Drop the results of all jobs from now on."""
-        self._events.disconnect()
+        self._jobs.events.disconnect()
 
     def on_heartbeat_in_quarantine(self) -> None:
         """Cancel a fence in progress, as any message of the primary does."""
+        self._failover.execute(ev.CancelFence())
         self._liveness.on_message()
 
     def stop(self) -> int | None:
@@ -979,11 +828,11 @@ class GuestDriver:
         for step in (
             self._receiver.commit_acked,
             self._colo.interrupt,
-            partial(self._fencer_jobs.close, self._fencer.close),
-            self._record_jobs.wait,
-            self._replica_jobs.close,
+            partial(self._jobs.fencer.close, self._fencer.close),
+            self._jobs.record.wait,
+            self._jobs.replica.close,
             self._colo.close,
-            self._disk_jobs.close,
+            self._jobs.disks.close,
             self._worker.disks.sync,  # no tick does until the next driver runs
             self._monitor.close,
             self._receiver.reset,
@@ -1003,7 +852,6 @@ class GuestDriver:
         self._liveness.start_session(hello.info.host)
         # A new detector would count as a heartbeat, and prevent the fence for the host's other guests.
         self._liveness.detector = failed._liveness.detector
-        self._fencer.describe(hello.info, peer.address)
         self._receiver.has_pages, self._handover_ns = True, failed._handover_ns
         self.machine.inherit(failed.machine, record, cause)
 

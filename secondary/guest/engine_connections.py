@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, compare_memory
 from checkpointd.ha.ownership import Lineage, Ownership
@@ -41,11 +39,13 @@ class Connections:
         return (self.peer.key, self.hello.session, self.hello.term) == (key, session, term)
 
     def _is_open(self, hello: messages.Hello) -> bool:
-        """Return False once a claim or a later record of the cluster has ended the session."""
+        """Return False once a claim or a later record has ended the session."""
         return hello.session == self._machine.session.number and not self._machine.muted
 
     def on_hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> ev.HelloReceived:
         """Keep a HELLO until it is answered, and return its event."""
+        if self._machine.session.number is None:  # a later record has ended the last session
+            self.peer = None
         repeated = hello.session in self._pending
         self._pending[hello.session] = (peer, hello)
         if len(self._pending) > MAX_PENDING_HELLOS:
@@ -74,6 +74,8 @@ class Connections:
             split_brain=split_brain,
             stored_term=record.term,
             has_disks=bool(info.disks),
+            arbiter=hello.arbiter,
+            key=peer.key.decode(),
             request=(peer, hello),
         )
 
@@ -108,16 +110,6 @@ class Connections:
         """Send a message to the session's primary. If it is lost, the primary repeats its request."""
         if self.peer and self.hello and self._is_open(self.hello):
             self._server.send(self.peer, message, session=self.hello.session, term=self.hello.term)
-
-    def watch_for_hello(self) -> Callable[[], bool]:
-        """Return a thread-safe test of whether a new engine on the primary's host has sent HELLO since this call."""
-        peer, known = self.peer, set(self._pending)
-
-        def received() -> bool:
-            senders = [sender for session, (sender, _) in list(self._pending.items()) if session not in known]
-            return any(peer and sender.key == peer.key for sender in senders)
-
-        return received
 
     def protected_from(self, domain: str) -> str:
         """Return the location of the guest that has a live session, if that is not `domain` (see identity_of())."""

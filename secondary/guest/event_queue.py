@@ -1,4 +1,4 @@
-"""The secondary's event queue, and the commands that the control thread puts into it.
+"""The secondary's event queue, and its sources: the jobs of each guest, and the control thread's commands.
 
 Other threads reach the server thread only through this queue. That thread handles one event, message or tick at a time.
 """
@@ -12,7 +12,8 @@ from functools import partial
 from typing import Any, Generic
 
 from checkpointd.ha.term import TermRecord
-from checkpointd.util.jobs import Event_contra
+from checkpointd.secondary.guest.record_writer import RecordWriter
+from checkpointd.util.jobs import Event_contra, JobQueue, job_thread
 from checkpointd.wire.server import ReplicationServer
 
 
@@ -51,6 +52,17 @@ class EventQueue(Generic[Event_contra]):
             self._handle(event)
 
 
+class GuestJobs(Generic[Event_contra]):
+    """The threads of one guest. The events of all their jobs go to `events`."""
+
+    def __init__(self, uuid: str, records: RecordWriter, events: EventQueue[Event_contra]) -> None:
+        self.events = events
+        self.replica = JobQueue(job_thread(f"replica-{uuid[:8]}"), events)  # admits, commits, starts the guest
+        self.disks = JobQueue(job_thread(f"disks-{uuid[:8]}"), events)  # syncs and verifies the volumes
+        self.fencer = JobQueue(job_thread(f"fencer-{uuid[:8]}"), events)  # probes and fences
+        self.record = JobQueue(records.thread(uuid), events)  # writes the ownership record
+
+
 @dataclass(frozen=True, slots=True)
 class Command:
     """An event for whose `reply` the control thread waits. SecondaryService documents the requests behind them."""
@@ -61,7 +73,7 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class ForceFailover(Command):
-    now_ns: int  # of the request; a later heartbeat voids it
+    pass
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,7 +77,7 @@ class PeerLiveness:
         return self.detector.message_age(self._clock()) if self.detector else None
 
     def contact_since(self, since_ns: int) -> bool:
-        """Return whether the primary has sent a message after `since_ns`. Thread-safe."""
+        """Return whether the primary has sent a message after `since_ns`."""
         detector = self.detector
         return detector is not None and detector.last_message_ns > since_ns and not self.ignored
 

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from checkpointd.daemon.background import BackgroundCall
+from checkpointd.secondary.guest.event_queue import GuestJobs
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import problems
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.jobs import EventSink, JobQueue
 from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
@@ -62,13 +62,7 @@ class FailoverMonitor:
     """
 
     def __init__(
-        self,
-        uuid: str,
-        host: Host,
-        fencer: Fencer,
-        worker: ReplicaWorker,
-        fencer_jobs: JobQueue[FenceChecked],
-        events: EventSink[MonitorEvent],
+        self, uuid: str, host: Host, fencer: Fencer, worker: ReplicaWorker, jobs: GuestJobs[MonitorEvent]
     ) -> None:
         self.fence_problem: Problem | None = None  # see Fencer.check_ready()
         self.due_ns: int | None = None  # of the next check; None: one is running, or no session has started
@@ -76,16 +70,18 @@ class FailoverMonitor:
         self._readiness = host.readiness
         self._fencer = fencer
         self._worker = worker
-        self._fencer_jobs = fencer_jobs
-        self._events = events
+        self._fencer_jobs = jobs.fencer
+        self._events = jobs.events
         self._host_check = BackgroundCall(f"monitor-{uuid[:8]}")
         self._host_check_started_ns = 0
         self._host_problem: Problem | None = CHECK_PENDING  # changes together with its alarm
         self._switchover_check = BackgroundCall(f"switchover-{uuid[:8]}")
 
-    def start_session(self, info: DomainInfo, address: str) -> None:
-        """Create the fence for a new session whose primary is at `address`."""
-        self._fencer_jobs.submit(lambda: FenceChecked(self._fencer.start_session(info, address), new_session=True))
+    def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool) -> None:
+        """See Fencer.start_session()."""
+        self._fencer_jobs.submit(
+            lambda: FenceChecked(self._fencer.start_session(info, address, needs_fence=needs_fence), new_session=True)
+        )
 
     def check_if_due(self, info: DomainInfo, now_ns: int) -> bool:
         """Start a check if one is due. Return whether it was."""

@@ -8,7 +8,6 @@ import time
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import StateChange, utc
 from checkpointd.daemon.status import ReplicaStatus, SecondaryVmStatus
-from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.secondary.machine import PROMOTED, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -17,11 +16,11 @@ from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
 
-# s; the minimum interval between logged failures of one failover. A failed fence is retried every second, possibly for
+# s; the minimum interval between logged failures of one failover. A failed start is retried every second, possibly for
 # days, and its message may differ each time.
 FAILURE_LOG_INTERVAL = 60.0
 # A failing failover cycles through these states.
-_RETRY_STATES = (SecondaryState.FENCING, SecondaryState.PROMOTING, SecondaryState.FAILED)
+_RETRY_STATES = (SecondaryState.PROMOTING, SecondaryState.FAILED)
 
 
 def primary_stuck(idle_ns: int) -> Problem:
@@ -37,11 +36,11 @@ class GuestReporter:
         uuid: str,
         machine: SecondaryMachine,
         name: str = "",
-        unfinished: FailoverRecord | None = None,
         last: StateChange | None = None,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`unfinished` and `last`: the interrupted failover and the last state change of an earlier process."""
+        """`last`: the last state change of an earlier process."""
+        unfinished = machine.record.failover
         self.uuid = uuid
         self.name = name or (last.guest if last else "")
         self.address = unfinished.address if unfinished else ""  # of the last primary
@@ -151,14 +150,15 @@ class GuestReporter:
         last, self._last = self._last, None
         if last is not None and last.state == state:  # an earlier process has reported it
             self.since, repeated = last.time, True
-        elif not repeated:
+        elif not repeated and state is not before:
             self.since = time.time()
         self._promotion = None
         if before is SecondaryState.PROMOTING and state is SecondaryState.ACTIVE:
             self._promotion = reason = self._describe_promotion(last_contact)
             self._promoted_copy = self._machine.session.copy
         text, code = str(reason or ""), reason.code if reason else None
-        return StateChange("secondary", self.name, self.uuid, before, state, text, self.since, not repeated, code)
+        when = time.time() if state is before else self.since
+        return StateChange("secondary", self.name, self.uuid, before, state, text, when, not repeated, code)
 
     def log_change(self, change: StateChange) -> None:
         """Log a result of on_change(). Retries of a failover are logged at DEBUG."""
@@ -168,7 +168,8 @@ class GuestReporter:
         else:
             level = logging.INFO if change.recorded else logging.DEBUG
             why = f": {change.reason}" if change.reason else ""
-            log.log(level, "%s: %s -> %s%s%s", self.label, change.before, change.state, why, advice)
+            states = change.state if change.state == change.before else f"{change.before} -> {change.state}"
+            log.log(level, "%s: %s%s%s", self.label, states, why, advice)
 
     def _is_retry(self, state: SecondaryState, reason: Problem | None) -> bool:
         logged_at = self._failure_logged_at

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 def reply_from_record(
     records: OwnershipStore, record: Ownership, term: int, *, guest_here: bool | None
-) -> messages.HandoverReply:
+) -> messages.HandoverReply | None:
     """Return handover.from_record(), but DECLINED only after a sync. An earlier process may have relinquished the guest
     without one, and a power failure would then make this host the owner again.
     """
     reply = handover.from_record(record, term, guest_here=guest_here)
-    if reply.outcome is messages.HandoverOutcome.DECLINED:
+    if reply and reply.outcome is messages.HandoverOutcome.DECLINED:
         try:
             records.sync()
         except StateError as error:

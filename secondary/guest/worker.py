@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,9 +17,8 @@ from checkpointd.daemon.status import WarmDomainStatus
 from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
-from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, NoCompleteCheckpointError, Restorer
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
@@ -31,7 +30,6 @@ from checkpointd.secondary.machine.events import (
     ContextRejected,
     DisksUnusable,
     GuestStarted,
-    RelinquishDone,
     SecondaryVmEnded,
     StartFailed,
 )
@@ -44,7 +42,6 @@ from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import (
     CheckpointdError,
     SplitBrainError,
@@ -314,8 +311,8 @@ class ReplicaWorker:
         return None
 
     def flush_disks(self, *, merged: bool = False) -> Problem | None:
-        """Sync every committed write to the volumes, before a failover stores its term. `merged`: they include those of
-        the secondary VM.
+        """Sync every committed write to the volumes, before a failover stores its claim. `merged`: they include those
+        of the secondary VM.
         """
         try:
             self.disks.sync_for_failover(self._replica.epoch if self._replica else None, merged=merged)
@@ -340,8 +337,8 @@ class ReplicaWorker:
             return Problem("disk-flush-failed", f"Cannot write the secondary VM's changes to the volumes. {error}")
         return self.flush_disks(merged=True)
 
-    def start(self, term: int, *, secondary_vm: bool = False) -> GuestStarted | StartFailed:
-        """Start the guest in the failover's `term`: from the replica, or by promoting the `secondary_vm`."""
+    def start(self, term: int, *, secondary_vm: bool = False, may_boot: bool = True) -> GuestStarted | StartFailed:
+        """Start the guest in the failover's `term`. For the last two arguments, see events.StartGuest."""
         self._restorer.cancel_context_check()  # of a session that has not completed an epoch
         try:
             if self._replica is None or self._committed is None:
@@ -354,7 +351,7 @@ class ReplicaWorker:
                 return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
             started = self._promote_vm(info) if secondary_vm else self._start_checkpoint(info, self._replica)
         except VmEndedError as error:
-            return self._boot(info, str(error))
+            return self._boot(info, str(error), permitted=may_boot)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:
@@ -388,7 +385,7 @@ class ReplicaWorker:
         self._export()  # the VM has its own memory, so it need not wait for this
         return started
 
-    def _boot(self, info: DomainInfo, cause: str) -> GuestStarted | StartFailed:
+    def _boot(self, info: DomainInfo, cause: str, *, permitted: bool) -> GuestStarted | StartFailed:
         """Boot the guest from the disks of a secondary VM that has ended for this `cause`. There is only one attempt,
         because an operator or the agent may boot the guest after a failure.
         """
@@ -396,15 +393,10 @@ class ReplicaWorker:
             self._close_vm()
             self._restorer.purge(self._uuid)  # the warm domain has replaced the VM
             self._close_replica(remove=True)  # its epoch is older than the volumes
-            stored = self._failover_log.records.load(self._uuid)
-            # After a compare-and-swap the agent decides: it relinquishes the guest if the former owner still has its
-            # memory.
-            if stored.arbiter is ArbiterKind.PAIR or stored.cause is Cause.FORCED:
+            if permitted:
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
-                if (
-                    stored.arbiter is ArbiterKind.CLUSTER
-                ):  # the start gate refuses a guest that can still be relinquished
-                    self._failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
+                # The start gate refuses a guest that can still be relinquished.
+                self._failover_log.advance(self._uuid, FailoverPhase.FINISHED, domid=None)
                 failpoints.point("secondary.before-boot")
                 return GuestStarted(self._restorer.boot(info), booted=True)
         except (CheckpointdError, OSError) as error:
@@ -447,32 +439,9 @@ class ReplicaWorker:
             return StartFailed(repr(error), self._clock())
         return self.start(record.term)
 
-    def relinquish(self, term: int, epoch: int) -> RelinquishDone:
-        """Undo the promotion that has followed the handover of `epoch` in `term`, unless the guest may have run
-        here.
-        """
-
-        def is_undoable(record: Ownership) -> bool:
-            failover = record.failover if record.never_ran else None
-            return failover is not None and failover.handover and (failover.term, failover.epoch) == (term + 1, epoch)
-
-        records = self._failover_log.records
-        try:
-            failpoints.point("secondary.before-relinquish")
-            if is_undoable(records.load(self._uuid)):  # otherwise the guest may have run, or the term was not stored
-                self._restorer.purge(self._uuid)  # first: without the record, its domain would count as the guest
-            record = records.update(
-                self._uuid, lambda old: old.adopted(old.relinquish_record()) if is_undoable(old) else old
-            )
-            failpoints.point("secondary.after-relinquish")
-        except (CheckpointdError, OSError) as error:
-            unsynced = False
-            with suppress(StateError):  # a write can fail after it has replaced the record
-                unsynced = records.load(self._uuid).cause is Cause.RELINQUISH
-            retried = "that is retried" if unsynced else "its start is retried here"
-            log.error("%s: Cannot return the guest to its primary, so %s. %s", self._uuid, retried, error)
-            return RelinquishDone(False, self._clock(), unsynced)
-        return RelinquishDone(record.copy is Copy.STALE, self._clock())
+    def destroy_unfinished_domain(self) -> None:
+        """Destroy what a failed start has left. Call this only if the guest has never run here."""
+        self._restorer.purge(self._uuid)
 
     def _remove_image(self) -> None:
         """Remove the image, because the guest runs and must never be built from an older epoch."""

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from checkpointd.daemon.states import SecondaryState as SecondaryState
-from checkpointd.secondary.machine.cluster import ClusterMachine as ClusterMachine
+from checkpointd.ha.standby.arbiter import RETRY_NS as RETRY_NS
+from checkpointd.ha.standby.arbiter import FailoverPolicy as FailoverPolicy
 from checkpointd.secondary.machine.machine import SecondaryMachine as SecondaryMachine
 from checkpointd.secondary.machine.states import PROMOTED as PROMOTED
 from checkpointd.secondary.machine.states import RESUME_RETRY_NS as RESUME_RETRY_NS
-from checkpointd.secondary.machine.states import RETRY_NS as RETRY_NS
-from checkpointd.secondary.machine.states import FailoverPolicy as FailoverPolicy

@@ -1,36 +1,56 @@
-"""The events that the secondary's state machine handles, and the instructions that it returns."""
+"""The events that the secondary's state machine handles, and the instructions that it returns.
+
+Those of its arbiter and of the ownership record are defined in checkpointd/ha, and exported here for the driver.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from fractions import Fraction
 from typing import TYPE_CHECKING
 
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.standby.arbiter import Alarm as Alarm
+from checkpointd.ha.standby.arbiter import BootPermitted as BootPermitted
+from checkpointd.ha.standby.arbiter import CancelFence as CancelFence
+from checkpointd.ha.standby.arbiter import ClaimRequested as ClaimRequested
+from checkpointd.ha.standby.arbiter import ClearFailoverRecord as ClearFailoverRecord
+from checkpointd.ha.standby.arbiter import DriverCommand, DriverEvent
+from checkpointd.ha.standby.arbiter import FenceDone as FenceDone
+from checkpointd.ha.standby.arbiter import FencePeer as FencePeer
+from checkpointd.ha.standby.arbiter import ProbeDone as ProbeDone
+from checkpointd.ha.standby.arbiter import ProbePeer as ProbePeer
+from checkpointd.ha.standby.arbiter import RecordLoaded as RecordLoaded
+from checkpointd.ha.standby.arbiter import Tick as Tick
+from checkpointd.ha.standby.record_writes import AdoptRecord as AdoptRecord
+from checkpointd.ha.standby.record_writes import AdoptTerm as AdoptTerm
+from checkpointd.ha.standby.record_writes import CancelPromotion as CancelPromotion
+from checkpointd.ha.standby.record_writes import RecordFailed as RecordFailed
+from checkpointd.ha.standby.record_writes import RecordStored as RecordStored
+from checkpointd.ha.standby.record_writes import RecordWrite as RecordWrite
+from checkpointd.ha.standby.record_writes import StoreClaim as StoreClaim
 from checkpointd.hypervisor.base import EndReason
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem, ProblemCode
 
 if TYPE_CHECKING:
-    from checkpointd.ha.fencing.base import FenceResult, HostProbe
     from checkpointd.wire.messages import Hello
     from checkpointd.wire.server import Peer
 
 # ---------------------------------------------------------------- events
 
 
-class SecondaryEvent:
+class ReplicaEvent:
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
-class SessionEvent(SecondaryEvent):
+class SessionEvent(ReplicaEvent):
     """An event that is ignored unless `session` is the current session."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
-class HelloReceived(SecondaryEvent):
+class HelloReceived(ReplicaEvent):
     """An engine requests a new session, or resumes one."""
 
     session: int
@@ -49,6 +69,8 @@ class HelloReceived(SecondaryEvent):
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
     has_disks: bool = False  # the reply has to wait for SessionOpened
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
+    arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's
+    key: str = ""  # the public key of the engine's host
     # The connection and the message, which the machine only passes on to BeginSession. It has the session's key.
     request: tuple[Peer, Hello] | None = field(default=None, compare=False, repr=False)
 
@@ -78,12 +100,12 @@ class PartComplete(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class EpochAborted(SecondaryEvent):
+class EpochAborted(ReplicaEvent):
     """The primary has abandoned an epoch for a higher one. No more parts of it may be acked."""
 
 
 @dataclass(frozen=True, slots=True)
-class CommitDone(SecondaryEvent):
+class CommitDone(ReplicaEvent):
     epoch: int
     audited: int  # pages compared
     mismatches: tuple[int, ...]  # pfns of pages that differ from the primary's
@@ -91,7 +113,7 @@ class CommitDone(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class CommitFailed(SecondaryEvent):
+class CommitFailed(ReplicaEvent):
     """A commit has failed, so the replica may be inconsistent. No known failure causes this."""
 
     epoch: int
@@ -106,7 +128,7 @@ class ProtocolFault(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaDamaged(SecondaryEvent):
+class ReplicaDamaged(ReplicaEvent):
     """The replica's image or volumes are damaged, or its initial sync was abandoned."""
 
     problem: Problem
@@ -160,7 +182,7 @@ class EndReceived(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverReceived(SecondaryEvent):
+class HandoverReceived(ReplicaEvent):
     """The primary has paused the guest at `epoch`, and resumes it only if this host declines to start it."""
 
     term: int
@@ -169,7 +191,7 @@ class HandoverReceived(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class DisksFlushed(SecondaryEvent):
+class DisksFlushed(ReplicaEvent):
     """The result of FlushDisks."""
 
     session: int
@@ -186,56 +208,13 @@ class EngineLostReceived(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class Tick(SecondaryEvent):
-    """Sent several times a second."""
-
-    now_ns: int
-    unreachable_ns: int  # time since the primary's last message; 0 within the peer timeout
-    neighbours_ns: int | None = None  # the last message of another guest's engine on that host; None: all timed out
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeDone(SecondaryEvent):
-    attempt: int
-    view: HostProbe
-    now_ns: int
-    # The age of the latest message of another guest's engine on that host, as a share of that engine's peer timeout.
-    neighbour_age: Fraction | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class FenceDone(SecondaryEvent):
-    """The result of FencePeer or RequireOverride."""
-
-    attempt: int
-    result: FenceResult
-    now_ns: int
-    cancelled: bool = False  # nothing was done, because the primary became reachable again
-    no_override: bool = False  # nothing was done, because no operator has run `failover --force`
-
-
-@dataclass(frozen=True, slots=True)
-class TermStored(SecondaryEvent):
-    """A new term of the guest is on stable storage."""
-
-    term: int
-    copy: Copy
-
-
-@dataclass(frozen=True, slots=True)
-class TermFailed(SecondaryEvent):
-    text: str
-    now_ns: int
-
-
-@dataclass(frozen=True, slots=True)
-class GuestStarted(SecondaryEvent):
+class GuestStarted(ReplicaEvent):
     domid: int
     booted: bool = False  # from its disks, because the secondary VM has ended
 
 
 @dataclass(frozen=True, slots=True)
-class StartFailed(SecondaryEvent):
+class StartFailed(ReplicaEvent):
     text: str
     now_ns: int
     # The secondary VM has ended, its disk overlay is merged, and the replica is closed. No retry can succeed.
@@ -243,16 +222,7 @@ class StartFailed(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class RelinquishDone(SecondaryEvent):
-    """The result of Relinquish."""
-
-    relinquished: bool  # False: the guest may have run here, or the record could not be changed
-    now_ns: int
-    unsynced: bool = False  # the write has failed, but the record names the primary, so the guest cannot start here
-
-
-@dataclass(frozen=True, slots=True)
-class GuestPolled(SecondaryEvent):
+class GuestPolled(ReplicaEvent):
     """Whether the promoted guest still runs on this host."""
 
     running: bool
@@ -260,14 +230,19 @@ class GuestPolled(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class EvictionRequested(SecondaryEvent):
+class EvictionRequested(ReplicaEvent):
     """An operator discards this host's copy of the guest, or starts the guest from its disks."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class ExitRequested(SecondaryEvent):
+class OverrideRequested(ReplicaEvent):
+    """An operator confirms that the old guest has stopped, and accepts the replica's defects (`failover --force`)."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExitRequested(ReplicaEvent):
     """The process is waiting to exit. Sent at every tick from then on."""
 
     now_ns: int
@@ -275,7 +250,7 @@ class ExitRequested(SecondaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class HelloDuringExit(SecondaryEvent):
+class HelloDuringExit(ReplicaEvent):
     """A HELLO has arrived, and is left for the next process to answer."""
 
 
@@ -292,50 +267,14 @@ class OutputMatched(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class SecondaryVmEnded(SecondaryEvent):
+class SecondaryVmEnded(ReplicaEvent):
     """The secondary VM can no longer be promoted, and its disk overlay has not been merged."""
 
     text: str
     has_disks: bool = False  # that overlay is retained, so the guest can boot with every confirmed write
 
 
-# ---------------------------------------------------------------- events in a cluster
-
-
-@dataclass(frozen=True, slots=True)
-class RecordLoaded(SecondaryEvent):
-    """The current ownership record, which the agent may have changed. Sent before each HELLO and at each command."""
-
-    record: Ownership
-
-
-@dataclass(frozen=True, slots=True)
-class ClaimRequested(SecondaryEvent):
-    """The agent has quorum, and would replace the record of `term`. `forced`: an operator overrides etcd."""
-
-    term: int
-    forced: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class ClaimStored(SecondaryEvent):
-    """StoreClaim has succeeded."""
-
-    term: int
-
-
-@dataclass(frozen=True, slots=True)
-class ClaimFailed(SecondaryEvent):
-    term: int
-    text: str
-    now_ns: int
-
-
-@dataclass(frozen=True, slots=True)
-class BootPermitted(SecondaryEvent):
-    """The owner's start gate is about to get the reply that there is no replica of `term`."""
-
-    term: int
+SecondaryEvent = ReplicaEvent | DriverEvent | RecordStored | RecordFailed
 
 
 # ---------------------------------------------------------------- instructions
@@ -429,86 +368,15 @@ class SuspendSession:
 
 
 @dataclass(frozen=True, slots=True)
-class ProbePeer:
-    """Check whether the primary's host and engine are alive, without changing anything there."""
-
-    attempt: int
-
-
-@dataclass(frozen=True, slots=True)
-class FencePeer:
-    """Stop the old guest, unless an operator's override confirms that it is stopped."""
-
-    attempt: int
-
-
-@dataclass(frozen=True, slots=True)
-class RequireOverride:
-    """Like FencePeer, but stop nothing: succeed only if an operator has run `failover --force`."""
-
-    attempt: int
-    ahead_ns: int = 0  # how long the guest has run after the replica's epoch, if that makes the replica stale
-    defects: tuple[Problem, ...] = ()  # see MachineState.defects; an earlier override does not cover them
-
-
-@dataclass(frozen=True, slots=True)
-class StoreTerm:
-    """Store a primary's later term (PEER), or the term of a failover (LOCAL) once the disks are synced."""
-
-    term: int
-    copy: Copy
-    next_epoch: int
-    handover: int | None = None  # the epoch of a HANDOVER. No fence has stored the failover record, so store it too
-    secondary_vm: bool = False  # merge the secondary VM's disk overlay before the sync
-    complete: bool = True  # see FailoverRecord.complete
-
-
-@dataclass(frozen=True, slots=True)
-class StoreClaim:
-    """Sync the disks, and then store the claim of the standby of `term`. Result: ClaimStored or ClaimFailed."""
-
-    term: int
-    epoch: int
-    next_epoch: int
-    secondary_vm: bool = False  # as in StoreTerm
-    complete: bool = True  # as in StoreTerm
-
-
-@dataclass(frozen=True, slots=True)
-class StoreOverride:
-    """Store a forced record in place of the result of the claim in `term`. Result: RecordLoaded."""
-
-    term: int
-
-
-@dataclass(frozen=True, slots=True)
 class StartGuest:
     epoch: int  # for the log
-    secondary_vm: bool = False  # promote the secondary VM whose base is `epoch`, or boot its disks if it has ended
+    secondary_vm: bool = False  # promote the secondary VM whose base is `epoch`, not that checkpoint
+    may_boot: bool = True  # boot the guest from the disks of that VM if it has ended
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeFailover:
     """Complete an interrupted failover, if the complete last acked epoch is certain to be available."""
-
-
-@dataclass(frozen=True, slots=True)
-class Relinquish:
-    """Undo the promotion that has followed the handover of `epoch` in `term`, unless the guest may have run."""
-
-    term: int
-    epoch: int
-
-
-@dataclass(frozen=True, slots=True)
-class ClearFailoverRecord:
-    """Remove the failover record, because the failover is complete or abandoned."""
-
-
-@dataclass(frozen=True, slots=True)
-class Alarm:
-    problem: Problem
-    with_trace: bool = False  # also log the last events
 
 
 @dataclass(frozen=True, slots=True)
@@ -536,16 +404,9 @@ Instruction = (
     | DropReplica
     | FlushDisks
     | SuspendSession
-    | ProbePeer
-    | FencePeer
-    | RequireOverride
-    | StoreTerm
-    | StoreClaim
-    | StoreOverride
+    | RecordWrite
     | StartGuest
     | ResumeFailover
-    | Relinquish
-    | ClearFailoverRecord
-    | Alarm
     | LogExitDelay
+    | DriverCommand
 )

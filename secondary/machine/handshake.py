@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.states import SecondaryState
-from checkpointd.secondary.machine.peer_state import EngineStatus
-from checkpointd.secondary.machine.states import PROMOTED, REPLICATING, FailoverStep, MachineState
+from checkpointd.secondary.machine.states import PROMOTED, REPLICATING, MachineState
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -27,7 +26,7 @@ def is_obsolete(machine: MachineState, hello: HelloReceived) -> bool:
         and not hello.resume
         and hello.term == machine.term
         and hello.first_epoch < machine.session.first_epoch
-        and not (machine.peer.unreachable_ns or machine.peer.engine is EngineStatus.REPORTED_LOST)
+        and not (machine.peer.unreachable_ns or machine.peer.engine_reported_lost)
     )
 
 
@@ -46,11 +45,11 @@ def has_live_session(machine: MachineState) -> bool:
 
 def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
     """Return why the engine is refused. The code is that of the REFUSED message."""
-    failover, state, replica = machine.failover, machine.state, machine.session.replica_epoch
+    state, replica = machine.state, machine.session.replica_epoch
     term = max(machine.term, hello.stored_term)
     failed_over_in_term = hello.term == machine.term and state in PROMOTED
     term_used = hello.term < term or failed_over_in_term
-    if term_used and hello.has_newer_data and not (hello.guest_here or hello.resume or failover.is_fenced):
+    if term_used and hello.has_newer_data and not (hello.guest_here or hello.resume or machine.has_claimed):
         text = f"The secondary has seen term {term} of the guest and has no newer copy. A later term is required."
         text += " The primary retries automatically."
         return Problem("returned", text)
@@ -64,8 +63,8 @@ def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
             "To replace it with this guest, run `checkpointd discard GUEST` on the secondary.",
         )
     # A later term proves that the guest runs elsewhere, which makes an interrupted failover obsolete.
-    obsolete = failover.step is FailoverStep.RESUMED and state is SecondaryState.FAILED and hello.term > machine.term
-    if (failover.is_fenced and not obsolete) or failed_over_in_term:
+    obsolete = machine.resumes_failover and state is SecondaryState.FAILED and hello.term > machine.term
+    if (machine.has_claimed and not obsolete) or failed_over_in_term:
         return failed_over(machine)
     if hello.guest_here:
         text = f"An older copy of the guest (term {machine.term}) still runs on the secondary's host."

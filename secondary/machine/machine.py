@@ -1,58 +1,59 @@
-"""The secondary's state machine for one guest: when to ack, commit and fail over. Pure: no I/O and no clock.
+"""The secondary's state machine for one guest. Pure: no I/O and no clock.
 
-    waiting ─► syncing ─► standby ─► probing ─► fencing ─► promoting ─► active ◄─► ended
-                  ▲          ▲ ▲        │ ▲        │            │
-                  │          │ └────────┤ │        ▼            ▼
-           invalidated ◄─────┘    engine-lost   failed ◄────────┘
+It replicates, reports to its arbiter (ha/standby/arbiter.py), and obeys that arbiter and the stored record.
+
+    waiting ─► syncing ─► standby ◄─► peer-lost ─► claiming ─► claimed ─► promoting ─► active ◄─► ended
+                  ▲        │   ▲          ▲                                   ▲
+                  │        │   ▼          │                                   ▼
+           invalidated ◄───┘ engine-lost ◄┘                                 failed
 
 | from | to | when | in |
 |---|---|---|---|
 | waiting, invalidated, failover-interrupted | syncing | a session starts without a replica | _start_session |
 | syncing | standby | the first epoch is committed | _on_commit_done |
 | standby | syncing | a new copy does not fit beside the replica | _on_out_of_space |
-| standby | probing | the peer timeout expires | _advance_failover |
-| standby, probing, failed | engine-lost | the supervisor reports the engine lost | _on_engine_lost |
-| probing | engine-lost | the probe finds the host up without the engine | _on_probe_done |
-| failed | engine-lost | other guests' engines on the host are reachable | _spare_host |
-| engine-lost | probing | no new engine starts in time, or the host is lost too | _advance_failover, _on_probe_done |
-| probing, engine-lost, failed | standby | the primary is reachable again | _on_primary_returned |
-| probing, failed | fencing | every acked epoch is committed | _fence |
-| fencing | promoting | the old guest is proven to be stopped | _on_fence_done |
-| standby, probing, engine-lost, failed | promoting | the primary has handed the guest over | _accept_handover |
-| fencing, promoting | failed | fencing, storing the term or starting the guest fails | _fail |
-| failed | promoting | a step after the fence is retried | _promote |
-| failed | invalidated | the guest was handed over, has never run here, and is returned | _relinquish |
+| standby, peer-lost | engine-lost | the arbiter finds the primary's host up without its engine | _execute |
+| standby, engine-lost | peer-lost | the peer timeout expires, or no new engine starts in time | _execute |
+| engine-lost, peer-lost | standby | the primary is reachable again, outside a hold | _on_primary_returned |
+| standby, engine-lost, peer-lost | claiming | the arbiter orders the claim | _claim |
+| claiming | claimed | every acked epoch is committed and synced, and the claim is stored | _on_record_stored |
+| claimed | promoting | the stored record shows that the claim has won | _obey |
+| promoting | failed, and back | the start of the guest fails, and is retried | _on_start_failed, _promote |
 | promoting | active | the guest has started | _on_guest_started |
 | active | ended, and back | the guest disappears from this host, or reappears | _on_guest_polled |
-| any before promoting | invalidated | the replica is corrupt, or protection or the guest has ended | _invalidate |
-| any but promoting, active | invalidated | an operator discards the copy, or boots its disks | _on_eviction |
-| active, ended, failed | waiting | the guest runs elsewhere in a later term | _adopt_term |
+| claiming, promoting, failed | invalidated | it is cancelled before the guest has run | _obey, _on_cancelled |
+| any before claimed | invalidated | the replica is corrupt, or protection or the guest has ended | _invalidate |
+| any but promoting | invalidated | an operator discards the copy, or boots its disks | _on_eviction |
+| any | invalidated, waiting | any other later term is stored | _obey, _on_term_adopted |
 
-After an interrupted failover, the next process starts in `promoting` if the term was stored, and otherwise in
-`failover-interrupted`. invariants.py lists what each state may hold.
+After an interrupted failover, the next process starts in `promoting` if the claim has won, in `claimed` if it is only
+stored, and otherwise in `failover-interrupted`. invariants.py lists what each state may hold.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from fractions import Fraction
 
-from checkpointd.daemon.states import SecondaryState
+from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha.failover_log import interrupted
 from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.standby import arbiter as a
+from checkpointd.ha.standby import problems as failover_problems
+from checkpointd.ha.standby.arbiter import RETRY_NS, FailoverPolicy
+from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine import handshake, invariants, problems
-from checkpointd.secondary.machine.peer_state import CompetingEngine, EngineStatus, OldGuestStatus
+from checkpointd.secondary.machine.peer_state import CompetingEngine
 from checkpointd.secondary.machine.states import (
     PROMOTED,
     REPLICATING,
     RESUME_RETRY_NS,
-    RETRY_NS,
+    STARTING,
     EpochAcceptance,
-    FailoverPolicy,
-    FailoverStep,
     MachineState,
+    SessionState,
+    arbiter_of,
 )
 from checkpointd.util import failpoints
 from checkpointd.util.problem import Problem, ProblemCode
@@ -60,19 +61,13 @@ from checkpointd.util.problem import Problem, ProblemCode
 # ns; a promoted guest counts as ended after it has been missing for this long. During a reboot, xl destroys the domain
 # and waits for 2 s before it creates the new one.
 GONE_NS = 5_000_000_000
-# Exceeds the epochs that can be staged before a fence and arrive after it (CHECKPOINT_BUFFERS). One more proves that
-# the guest has survived.
-MAX_STAGED_EPOCHS = 16
 # ns; the shutdown request is repeated at this interval, because it may be lost with its connection.
 SHUTDOWN_REQUEST_NS = 500_000_000
-# When a host is lost, its engines' last heartbeats are at most a third of the peer timeout apart. So when one engine
-# times out, only a neighbour's heartbeat within this share of the timeout proves that the host is up.
-NEIGHBOUR_PROOF_AGE = Fraction(2, 3)
 
 
 class SecondaryMachine(MachineState):
     """handle() takes an event and returns instructions. The driver executes them in order and reports their results as
-    events. An event of an obsolete session, attempt or epoch changes nothing.
+    events. An event of an obsolete session, write or epoch changes nothing.
 
     Invariants enforced here (see docs/design/invariants.md):
 
@@ -82,31 +77,31 @@ class SecondaryMachine(MachineState):
        Without disks, promoting the base needs an override.
     2. *Complete epochs.* Only an epoch that this process has committed is promoted. (The restorer completes an
        interrupted failover only if the failover record proves that the Xen domain has the last acked epoch.)
-    4. *One running guest.* Each failover step is issued only after the previous one has succeeded. During a fence, a
-       returning primary gets no reply. If the fence succeeds, that primary is permanently refused with "active". If it
-       fails, the session continues.
-    9. *Only a timeout* starts a failover. While the supervisor is reachable, a lost engine is awaited: indefinitely if
-       the guest keeps running. Once the guest has run beyond --engine-restart-timeout, the replica is stale and needs
-       an operator's override, until the next engine's first epoch is committed.
+    4. *One running guest.* A claim is stored only when every acked epoch is committed and audited, and nothing is acked
+       after it has begun. StartGuest is issued only once the stored record shows that the claim has won.
 
     A replica is never promoted after INVALIDATE or END was accepted, an audit failed, or a later term was adopted.
     """
 
-    def __init__(self, policy: FailoverPolicy, record: Ownership, unfinished: FailoverRecord | None = None) -> None:
-        """Start from the stored `record`. `unfinished`: a failover that an earlier process did not complete."""
+    def __init__(self, policy: FailoverPolicy, record: Ownership) -> None:
+        """Start from the stored `record`, which shows any failover that an earlier process did not complete."""
         super().__init__(policy, record)
-        self._late_fence_ns = policy.late_fence_ns
+        self._policy = policy
         self._out: list[ev.Instruction] = []  # of the current event
         self._recovering = False  # the first tick has to report an interrupted failover
-        if unfinished is not None and unfinished.is_of(record):
+        self._missing_since_ns: int | None = 0  # of the promoted guest; None: the last poll found it; 0: none did
+        failover = record.failover
+        if record.has_claim:
+            self._enter(SecondaryState.CLAIMED, problems.CLAIMED_EARLIER)
+            self.claim = _claim_of(failover) if failover else a.Claim(problems.CLAIMED_EARLIER)
+        elif failover and _is_promoting(record):
             self._recovering = True
-            self.failover.enter(FailoverStep.RESUMED)
-            reason = problems.resuming_failover(unfinished.epoch, unfinished.term, unfinished.phase)
+            reason = problems.resuming_failover(failover.epoch, failover.term, failover.phase)
             self._enter(SecondaryState.PROMOTING, reason)
-        elif unfinished is not None and unfinished.is_ahead_of(record):
+        elif failover and failover.is_ahead_of(record):
             self._recovering = True
-            self._enter(SecondaryState.FAILOVER_INTERRUPTED, interrupted(unfinished))
-        elif record.promoted:
+            self._enter(SecondaryState.FAILOVER_INTERRUPTED, interrupted(failover))
+        elif record.promoted and not record.is_promotion_cancelled:
             self._enter(SecondaryState.ACTIVE, problems.promoted_earlier(record.term))
 
     def inherit(self, failed: MachineState, record: Ownership, cause: Problem) -> None:
@@ -118,20 +113,19 @@ class SecondaryMachine(MachineState):
         self._suspend_epochs()
         self.term, self.next_epoch = max(self.term, failed.term), max(self.next_epoch, failed.next_epoch)
         self.peer, self.suspect = failed.peer, failed.suspect
-        if self.failover.has_term:
-            self.failover.enter(FailoverStep.TERM_STORED)
-            self._enter(SecondaryState.PROMOTING, cause)
-        else:
-            self._inherit_before_term(record, cause)
-
-    def _inherit_before_term(self, record: Ownership, cause: Problem) -> None:
         begun = record.failover if record.failover and record.failover.epoch == self.committed else None
-        if begun and begun.is_ahead_of(record) and begun.phase is not FailoverPhase.FENCING:
-            self.failover.enter(FailoverStep.FENCED)
-            self._enter(SecondaryState.PROMOTING, cause)
+        if self.state is SecondaryState.PROMOTING:
+            self.reason = cause
+            return
+        self._recovering = False
+        if self.state is SecondaryState.CLAIMED:
+            self.reason = problems.CLAIMED
+        elif begun and begun.is_ahead_of(record) and begun.phase is not FailoverPhase.FENCING:
+            self._claim(_claim_of(begun))
         else:
-            self.suspect, self.failover.unproven_fence_epoch = cause, begun.epoch if begun else None
-            self._enter(SecondaryState.FAILED, problems.replica_suspect(self.committed, cause))
+            self.suspect = cause
+            self._enter(SecondaryState.PEER_LOST, self.defect)
+            self._report(a.ReplicaSuspect(fence_begun=begun is not None))
 
     def handle(self, event: ev.SecondaryEvent) -> list[ev.Instruction]:
         self._out = []
@@ -139,13 +133,18 @@ class SecondaryMachine(MachineState):
         if not self.suspect and (violation := invariants.violation(self)):
             assert not failpoints.strict(), violation
             self._on_violation(violation)
+        self._execute(self.arbiter.advance(self.report))
+        if self.state is SecondaryState.CLAIMING and self.settled:
+            self._store_claim()
         return self._out
 
     def _dispatch(self, event: ev.SecondaryEvent) -> None:
         """Handle a new or deferred event."""
-        if isinstance(event, ev.SessionEvent) and event.session != self.session.number:
+        if isinstance(event, ev.SessionEvent) and (event.session != self.session.number or self.muted):
             return
         match event:
+            case ev.Tick():
+                self._on_tick(event)
             case ev.HelloReceived():
                 self._on_hello(event)
             case ev.SessionOpened():
@@ -189,31 +188,22 @@ class SecondaryMachine(MachineState):
                 self._on_session_end(event)
             case ev.HandoverReceived():
                 self._on_handover(event)
-            case ev.RelinquishDone() if self.state is SecondaryState.PROMOTING:
-                self._on_relinquish_done(event)
             case ev.DisksFlushed():
                 self._on_disks_flushed(event)
-            case ev.Tick():
-                self._on_tick(event)
             case ev.EngineLostReceived():
                 self._on_engine_lost(event)
-            case ev.ProbeDone():
-                self._on_probe_done(event)
-            case ev.FenceDone():
-                self._on_fence_done(event)
-            case ev.TermStored(term, Copy.STALE) if self.storing_term:
-                self._adopt_term(term)
-            case ev.TermStored(term):
-                self._on_failover_term_stored(term)
-            case ev.TermFailed(error) if self.storing_term:
-                self._refuse_term(problems.term_not_stored(error))
-            case ev.TermFailed(error, now_ns) if self.state is SecondaryState.PROMOTING:
-                self._fail(problems.promotion_failed("storing the new term", error), now_ns)
-            case ev.StartFailed(error, now_ns, memory_lost) if self.state is SecondaryState.PROMOTING:
-                if memory_lost:  # only the volumes remain, as after the death of this process
-                    self.session.clear_replica()
-                    self.failover.enter(FailoverStep.RESUMED)
-                self._fail(memory_lost or problems.promotion_failed("starting the guest", error), now_ns)
+            case ev.RecordLoaded(record) if arbiter_of(record) is not type(self.arbiter):
+                self._change_arbiter(record)
+            case ev.RecordLoaded() | ev.ProbeDone() | ev.FenceDone() | ev.ClaimRequested() | ev.BootPermitted():
+                self._report(event)
+            case ev.OverrideRequested() if self.can_force:
+                self.override = self.defects
+            case ev.RecordStored(write, record) if write == self.writing:
+                self._on_record_stored(write, record)
+            case ev.RecordFailed(write) if write == self.writing:
+                self._on_record_failed(event)
+            case ev.StartFailed() if self.state is SecondaryState.PROMOTING:
+                self._on_start_failed(event)
             case ev.GuestStarted(domid, booted) if self.state is SecondaryState.PROMOTING:
                 self.session.boots = booted
                 self._on_guest_started(domid)
@@ -229,7 +219,7 @@ class SecondaryMachine(MachineState):
     # ------------------------------------------------------------ primitives
 
     def _emit(self, *instructions: ev.Instruction) -> None:
-        self._out += instructions
+        self._out += [each for each in instructions if not (isinstance(each, ev.Reply) and self.muted)]
 
     def _reply(self, reply: ev.SendHelloAck | ev.SendResyncRequest) -> None:
         """Send a reply, or delay it until the session's disks are open."""
@@ -246,11 +236,13 @@ class SecondaryMachine(MachineState):
         self.state, self.reason = state, reason
         if self.is_idle or state in (SecondaryState.SYNCING, SecondaryState.ACTIVE):
             self.suspect = None
-        if state is not SecondaryState.ENGINE_LOST:
-            self.peer.clear_detected_loss()
+        if state not in CLAIMS:
+            self.claim = None
+        if not self.has_claimed:
+            self.failure = self.retry_ns = None
 
     def _defer(self, event: ev.SecondaryEvent) -> None:
-        """Keep an event until a fence ends or a term is stored. Only the last of each type is kept, but all parts."""
+        """Keep an event for _replay_deferred(). Only the last of each type is kept, but all parts."""
         if not isinstance(event, ev.PartComplete):
             self.deferred = [each for each in self.deferred if type(each) is not type(event)]
         self.deferred.append(event)
@@ -266,6 +258,9 @@ class SecondaryMachine(MachineState):
     # ------------------------------------------------------------ start of a session
 
     def _on_hello(self, hello: ev.HelloReceived) -> None:
+        sender = a.Sender(hello.arbiter, hello.key, hello.term)
+        if self.muted or not self.arbiter.admits(self.record, sender, guest_here=hello.guest_here):
+            return  # the engine repeats its HELLO
         if hello.storage_stall and self.state is SecondaryState.INVALIDATED and hello.term == self.term:
             self._refuse(hello.session, Problem("storage", hello.storage_stall))  # a session would only block again
             return
@@ -273,7 +268,10 @@ class SecondaryMachine(MachineState):
         if handshake.is_split_brain(self, hello):
             assert hello.split_brain is not None
             self._refuse(hello.session, hello.split_brain)
-        elif self.failover.step is FailoverStep.FENCING or self.storing_term:
+            return
+        if hello.session == self.session.number or not (hello.other_machine or hello.repeated):
+            self._on_contact(new_engine=not hello.repeated)
+        if self.held or isinstance(self.writing, ev.AdoptTerm):
             self._defer(hello)
         elif handshake.is_obsolete(self, hello):
             pass
@@ -287,9 +285,9 @@ class SecondaryMachine(MachineState):
             self._refuse(hello.session, refusal)
         elif hello.term > self.term:
             # Store the term first: if this process dies, the next one must refuse engines of lower terms.
-            self.storing_term = True
             self._defer(hello)
-            self._emit(ev.StoreTerm(hello.term, Copy.STALE, self.next_epoch))
+            if self.writing is None:
+                self._write(ev.AdoptTerm(hello.term, self.next_epoch))
         elif hello.session == self.session.number:
             self._on_engine_alive()
             if self.session.epochs is EpochAcceptance.SUSPENDED and self.state in REPLICATING:
@@ -301,11 +299,9 @@ class SecondaryMachine(MachineState):
 
     def _start_session(self, hello: ev.HelloReceived) -> None:
         session = self.session
-        if session.replica_epoch is not None:
-            self.peer.on_engine_replaced()
-        self._on_primary_returned()
+        self._on_primary_returned(sent_replica=False)
         self.peer.on_new_session()
-        self.failover.unproven_fence_epoch = None
+        self._report(a.SessionStarted())
         session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
         if (self.state is SecondaryState.STANDBY or self.pending) and not hello.same_guest:
             self._invalidate(problems.GUEST_RESTARTED)
@@ -318,45 +314,33 @@ class SecondaryMachine(MachineState):
         session.delayed_replies = {} if hello.has_disks else None
         self._reply(ev.SendHelloAck(hello.session, session.acked, session.replica_epoch))
 
-    def _adopt_term(self, term: int) -> None:
-        """Adopt a later term that is now stored. The guest has run elsewhere, so the copy here is obsolete."""
-        self.storing_term = False
+    def _on_term_adopted(self, term: int) -> None:
+        """Enter a HELLO's later term. The guest has run elsewhere, so the copy here is obsolete."""
         self.term = term
         self.session.first_epoch = 0
         if self.failed_over:
             self.session.clear_replica()  # it became the guest
-            self.failover.enter(FailoverStep.NONE)
             self._enter(SecondaryState.WAITING, problems.superseded(term))
         elif self.session.number is not None and self.state is not SecondaryState.INVALIDATED:
             self._keep_only_deferred_hello()
             hellos = self.deferred
             self._invalidate(problems.superseded(term))
             self.deferred = hellos
-        self._replay_deferred()
 
     def _refuse_term(self, problem: Problem) -> None:
-        """Refuse the engine whose term could not be stored, and handle the other deferred events."""
-        self.storing_term = False
-        events, self.deferred = self.deferred, []
-        for event in events:
-            if isinstance(event, ev.HelloReceived):
-                self._refuse(event.session, replace(problem, code="state"))
-            else:
-                self._dispatch(event)
+        """Refuse the engine whose term could not be stored."""
+        for hello in [each for each in self.deferred if isinstance(each, ev.HelloReceived)]:
+            self.deferred.remove(hello)
+            self._refuse(hello.session, replace(problem, code="state"))
         self._emit(ev.Alarm(problem))
-        if self.failover.step is FailoverStep.FENCE_PENDING:
-            self._fence()
 
     # ------------------------------------------------------------ epochs
 
     def _on_part_complete(self, part: ev.PartComplete) -> None:
         if not self.accepts_epochs:
             self._request_resync()
-        elif (
-            self.state in (SecondaryState.FENCING, SecondaryState.FAILED)
-            or self.failover.step is FailoverStep.FENCE_PENDING
-        ):
-            self._defer(part)  # a stream of epochs must not postpone the fence indefinitely
+        elif self.state is SecondaryState.PEER_LOST:
+            self._defer(part)  # a stream of epochs must not postpone the failover indefinitely
         else:
             self._emit(ev.SendAck(part.epoch, part.part, part.final))
             if part.final:
@@ -372,10 +356,11 @@ class SecondaryMachine(MachineState):
 
     def _awaits_commit(self, epoch: int, *, failed: bool) -> bool:
         """Return whether the result of this commit still matters. `failed`: the commit or its audit failed."""
-        return epoch in self.pending or (failed and epoch in self.session.abandoned and not self.failover.is_fenced)
+        old_guest_stopped = self.state in STARTING or (self.claim is not None and self.claim.proof != "")
+        return epoch in self.pending or (failed and epoch in self.session.abandoned and not old_guest_stopped)
 
     def _on_commit_done(self, event: ev.CommitDone) -> None:
-        failover, epoch = self.failover, event.epoch
+        epoch = event.epoch
         if not self._awaits_commit(epoch, failed=bool(event.mismatches)):
             return
         if event.mismatches:
@@ -383,18 +368,10 @@ class SecondaryMachine(MachineState):
             return
         self.pending.remove(epoch)
         self.session.committed = epoch
-        if epoch >= self.session.first_epoch:
-            self.peer.on_commit()
-        failover.last_failure = None
-        if failover.unproven_fence_epoch is not None and epoch > failover.unproven_fence_epoch + MAX_STAGED_EPOCHS:
-            failover.unproven_fence_epoch = None
+        self._report(a.EpochCommitted(epoch, of_session=epoch >= self.session.first_epoch))
         self._emit(ev.SendCommitted(epoch, event.commit_ns, event.audited))
         if self.state is SecondaryState.SYNCING:
             self._enter(SecondaryState.STANDBY, None)
-        if self.handover:
-            self._accept_handover()
-        elif failover.step is FailoverStep.FENCE_PENDING:
-            self._fence()
 
     def _on_out_of_space(self, error: str) -> None:
         if self.state is SecondaryState.STANDBY and self.accepts_epochs:
@@ -421,8 +398,8 @@ class SecondaryMachine(MachineState):
 
     def _invalidate(self, reason: Problem, *, keep_pages: bool = False, ended: EndReason | None = None) -> None:
         """Drop the replica, so that it is never promoted. For the options, see ev.DropReplica."""
-        self._clear_failed_fence()
-        self.failover.cancel()
+        self._report(a.ReplicaDropped())
+        self.override = None
         self._suspend_epochs()
         self.pending.clear()
         self.session.abandoned.clear()
@@ -466,26 +443,26 @@ class SecondaryMachine(MachineState):
 
     def _on_session_end(self, event: ev.InvalidateReceived | ev.EndReceived) -> None:
         """Invalidate the replica and confirm that, unless the replica may be the only copy of the guest."""
-        failover = self.failover
-        if failover.is_fenced or self.state in PROMOTED:
+        if self.has_claimed or self.state in PROMOTED:
             self._on_message(event.session)
             return
         if isinstance(event, ev.InvalidateReceived):
             guest_continues, keep_pages, ended = True, event.keep_pages, None
             reason = problems.protection_stopped(event.reason)
-        elif event.reason is EndReason.HOST_LOST or (event.reason is EndReason.DESTROYED and failover.may_have_fenced):
+        elif event.reason is EndReason.HOST_LOST or (
+            event.reason is EndReason.DESTROYED and self.arbiter.may_have_stopped_guest()
+        ):
             self.peer.host_reported_lost = True
             return
         else:
             guest_continues, keep_pages = event.reason is EndReason.REBOOT, False
             reason, ended = problems.guest_ended(event.reason), event.reason if event.disks else None
-        if guest_continues and self.state is SecondaryState.FENCING:
+        if guest_continues and self.held and self.state is SecondaryState.PEER_LOST:
             self._defer(event)
             return
         if self.state is not SecondaryState.INVALIDATED:
-            until_ns = failover.late_fence_until_ns
-            if guest_continues and until_ns is not None and self.peer.last_contact_ns < until_ns:
-                return  # a failed fence may still stop the guest; the primary repeats its request
+            if guest_continues and self.arbiter.may_yet_stop_guest(self.report):
+                return  # the primary repeats its request
             self._invalidate(reason, keep_pages=keep_pages, ended=ended)
         self._emit(ev.FlushDisks(event.session) if self.session.disks_unflushed else ev.SendInvalidated())
 
@@ -499,9 +476,10 @@ class SecondaryMachine(MachineState):
 
     def _on_eviction(self, reason: Problem) -> None:
         """Drop the replica and any incomplete failover. A returning primary has to start a new session."""
-        if self.failover.step is not FailoverStep.FENCING:
-            self.failover.enter(FailoverStep.NONE)
-        self._emit(ev.ClearFailoverRecord())
+        self._report(a.ReplicaDropped(evicted=True))
+        if self.muted:
+            self._close_session(reason)
+            return
         in_session = self.session.number is not None and self.state is not SecondaryState.INVALIDATED
         self._invalidate(reason)
         if in_session:
@@ -511,349 +489,303 @@ class SecondaryMachine(MachineState):
         """Handle a violated invariant, after which the replica may be corrupt. If the primary is reachable, resync.
         Otherwise keep the replica, but promote it only on an operator's override.
         """
-        failover, session = self.failover, self.session
+        session, claiming = self.session, self.state is SecondaryState.CLAIMING
         self.suspect = violation
         self._emit(ev.Alarm(violation, with_trace=True))
-        promoting = failover.is_fenced and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILED)
-        if promoting or self.state in PROMOTED:
+        if self.failed_over or self.state is SecondaryState.CLAIMED:
             return
-        fencing = failover.step is FailoverStep.FENCING
-        if not fencing:
-            failover.enter(FailoverStep.NONE)
-        if session.replica_epoch is None or (self.peer.reachable and not fencing):
+        self.held &= invariants.CONSTRAINTS[self.state].held
+        if session.replica_epoch is None or (self.peer.reachable and not (self.held or claiming)):
             self._reject_replica(violation)
             return
         # `pending` may be wrong, so stop waiting for it. The replica thread still finishes all commits before a start.
         session.committed = session.replica_epoch
         session.abandoned, session.pending = session.pending, []
-        if not fencing:
-            failover.retry_ns = 0
-        self._enter(SecondaryState.FENCING if fencing else SecondaryState.FAILED, violation)
+        if not claiming:
+            self._enter(SecondaryState.PEER_LOST, self.defect)
+            self._report(a.ReplicaSuspect())
 
     # ------------------------------------------------------------ the primary is reachable
 
     def _on_message(self, session: int) -> None:
         if self.peer.host_reported_lost:
             return
-        self.peer.on_message()  # also during a fence, which may fail
-        if not self._refuse_if_fenced(session):
+        self.peer.on_message()  # also during a hold, which may end without a claim
+        self._on_contact(new_engine=False)
+        if not self._refuse_if_claimed(session):
             self._on_engine_alive()
 
-    def _refuse_if_fenced(self, session: int) -> bool:
-        fenced = self.failover.is_fenced or self.state in PROMOTED
-        if fenced:
+    def _on_contact(self, *, new_engine: bool) -> None:
+        """The primary's host is up, whatever an operator has confirmed."""
+        if not self.has_claimed:
+            self.override = None
+        if self.held:
+            self._report(a.ContactDuringHold(new_engine))
+
+    def _refuse_if_claimed(self, session: int) -> bool:
+        claimed = self.has_claimed or self.state in PROMOTED
+        if claimed:
             self._refuse(session, handshake.failed_over(self))
-        return fenced
+        return claimed
 
     def _on_engine_alive(self) -> None:
-        if self.committed is not None and self.committed >= self.session.first_epoch:
-            self.peer.revalidate_replica()
-        self._on_primary_returned()
+        sent_replica = self.committed is not None and self.committed >= self.session.first_epoch
+        self._on_primary_returned(sent_replica=sent_replica)
 
-    def _on_primary_returned(self) -> None:
-        """Cancel a failover that has not stopped the old guest. Resync if the replica is suspect."""
-        self.peer.on_engine_present()
-        if self.suspect and self.failover.step is not FailoverStep.FENCING:
+    def _on_primary_returned(self, *, sent_replica: bool) -> None:
+        """Cancel the failover, except during a hold. Resync if the replica is suspect."""
+        self.peer.engine_reported_lost, self.override = False, None
+        self._report(a.EngineAlive(sent_replica))
+        if self.held:
+            return
+        if self.suspect:
             self._reject_replica(self.suspect)
         if self._sync_interrupted:
             self.reason = problems.FULL_SYNC
-        if self.state in (SecondaryState.PROBING, SecondaryState.ENGINE_LOST, SecondaryState.FAILED):
-            self._clear_failed_fence()
-            self._cancel_failover(SecondaryState.STANDBY, None)
+        if self.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST):
+            self._enter(SecondaryState.STANDBY, None)
+            self._replay_deferred()
 
     @property
     def _sync_interrupted(self) -> bool:
         return self.reason is not None and self.reason.code == problems.SYNC_INTERRUPTED.code
 
-    def _cancel_failover(self, state: SecondaryState, reason: Problem | None) -> None:
-        self.failover.cancel()
-        self._enter(state, reason)
-        self._replay_deferred()
-
-    def _clear_failed_fence(self) -> None:
-        """Remove the failover record of a failed fence, which evidently did not stop the old guest."""
-        failover = self.failover
-        if failover.may_have_fenced and failover.step is not FailoverStep.FENCING and not failover.is_fenced:
-            self._emit(ev.ClearFailoverRecord())
-
-    # ------------------------------------------------------------ the primary or its engine is lost
+    # ------------------------------------------------------------ the primary is lost, or hands the guest over
 
     def _on_tick(self, tick: ev.Tick) -> None:
         self.peer.tick(tick.now_ns, tick.unreachable_ns)
+        if self.retry_ns is not None and tick.now_ns >= self.retry_ns:
+            self.retry_ns = None
         recovering, self._recovering = self._recovering, False
         if recovering and self.reason and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILOVER_INTERRUPTED):
             self._emit(ev.Alarm(self.reason))
-            if self.failover.is_fenced:
-                self._promote()
-        else:
-            self._advance_failover(tick)
-
-    def _advance_failover(self, tick: ev.Tick) -> None:
-        """Probe an unreachable primary, fence it, or retry a failed step, whichever is due."""
-        peer, failover, unreachable = self.peer, self.failover, tick.unreachable_ns > 0
-        lost = unreachable or peer.engine is EngineStatus.REPORTED_LOST
-        # The state of one guest never justifies fencing a host from which other guests' heartbeats arrive.
-        neighbours_ns = tick.neighbours_ns if lost and not peer.host_reported_lost else None
-        if neighbours_ns is not None:
-            self._spare_host(neighbours_ns, unreachable=unreachable)
-        timed_out = self.state is SecondaryState.ENGINE_LOST and peer.restart_timed_out(tick.now_ns)
-        withheld = timed_out and neighbours_ns is not None
-        if withheld and not failover.fence_withheld:
-            self._emit(ev.Alarm(problems.FENCE_WITHHELD))
-        failover.fence_withheld = withheld
-        match self.state:
-            case SecondaryState.STANDBY if unreachable:
-                self._enter(SecondaryState.PROBING, problems.PEER_TIMEOUT)
-                self._probe()
-            case SecondaryState.ENGINE_LOST if lost:
-                if timed_out and not withheld:
-                    self._enter(SecondaryState.PROBING, problems.ENGINE_RESTART_TIMEOUT)
-                    self._fence()
-                elif unreachable and failover.step is not FailoverStep.PROBING:
-                    self._probe()
-            case SecondaryState.SYNCING if unreachable and not self._sync_interrupted:
-                self.reason = problems.SYNC_INTERRUPTED
-                self._emit(ev.Alarm(self.reason))
-            case SecondaryState.FAILED if tick.now_ns >= failover.retry_ns:
-                if not failover.is_fenced:
-                    if lost:
-                        self._fence()
-                elif not self.storing_term:
-                    self._promote()
-
-    def _spare_host(self, neighbours_ns: int, *, unreachable: bool) -> None:
-        """Wait instead of fencing, which would stop the host's other guests. If the supervisor is `unreachable` too and
-        has not reported a stall, the guest may be running. The effect of an earlier failed fence is unknown.
-        """
-        if self.state is SecondaryState.FAILED and not self.failover.is_fenced:
-            self.peer.on_engine_lost(self.peer.last_contact_ns)
-            self._cancel_failover(SecondaryState.ENGINE_LOST, problems.NEIGHBOURS_REACHABLE)
-            self._emit(ev.Alarm(problems.NEIGHBOURS_REACHABLE))
-        if self.state is SecondaryState.ENGINE_LOST and unreachable and self.peer.guest is not OldGuestStatus.STALLED:
-            self.peer.assume_running(neighbours_ns)
+            if self.state is SecondaryState.PROMOTING:
+                self._promote(self.reason)
+        elif self.state is SecondaryState.FAILED and self.settled:
+            self._promote(self.reason)
+        elif self.state is SecondaryState.SYNCING and tick.unreachable_ns and not self._sync_interrupted:
+            self.reason = problems.SYNC_INTERRUPTED
+            self._emit(ev.Alarm(self.reason))
+        self._report(tick)
 
     def _on_engine_lost(self, event: ev.EngineLostReceived) -> None:
-        """Wait for a new engine, after the supervisor has reported the old one lost."""
-        peer = self.peer
-        if peer.host_reported_lost or self.failover.step is FailoverStep.FENCING:
-            return  # nothing is answered during a fence
-        if self._refuse_if_fenced(event.session):
+        if self.peer.host_reported_lost:
             return
+        self._on_contact(new_engine=False)
+        if self.held or self._refuse_if_claimed(event.session):
+            return  # the supervisor repeats its report
         self._emit(ev.SendEngineLostAck())
-        first_report = peer.engine is not EngineStatus.REPORTED_LOST
-        peer.on_engine_reported_lost(event.now_ns, running=event.running)
-        reason = problems.engine_lost(event.detail)
+        reason = failover_problems.engine_lost(event.detail)
         if self.state is SecondaryState.SYNCING:
-            self.reason = problems.engine_lost(event.detail, has_replica=False)
-        elif self.state is SecondaryState.ENGINE_LOST:
-            self.failover.cancel()  # the probe was started because the supervisor was unreachable
-            self.reason = reason
-        elif self.state is SecondaryState.STANDBY or (
-            self.state in (SecondaryState.PROBING, SecondaryState.FAILED) and not peer.restart_timed_out(event.now_ns)
-        ):
-            self._clear_failed_fence()
-            if event.running:  # the guest runs, so no fence has stopped it
-                self.failover.unproven_fence_epoch = None
-            self._cancel_failover(SecondaryState.ENGINE_LOST, reason)
-        if first_report:
+            self.reason = failover_problems.engine_lost(event.detail, has_replica=False)
+        self._report(a.EngineLost(reason, event.running, event.now_ns))
+        if not self.peer.engine_reported_lost:
+            self.peer.engine_reported_lost = True
             self._emit(ev.Alarm(reason))
-
-    def _probe(self) -> None:
-        self.failover.enter(FailoverStep.PROBING)
-        self._emit(ev.ProbePeer(self.failover.attempt))
-
-    def _on_probe_done(self, event: ev.ProbeDone) -> None:
-        view, first_probe = event.view, self.state is SecondaryState.PROBING
-        if event.attempt != self.failover.attempt or self.failover.step is not FailoverStep.PROBING:
-            return
-        self.failover.enter(FailoverStep.NONE)
-        # If the probe is inconclusive, other guests' heartbeats prove that the host is up. It is then not fenced for
-        # one hung engine or one dead connection. After the first probe, those engines' own timeouts apply.
-        neighbour_alive = (
-            view.alive is None
-            and not self.peer.host_reported_lost
-            and event.neighbour_age is not None
-            and event.neighbour_age < (NEIGHBOUR_PROOF_AGE if first_probe else 1)
-        )
-        if view.another_engine:
-            self.peer.on_other_engine_attached(event.now_ns)
-        engine_gone = neighbour_alive or view.another_engine or (view.alive is True and view.engine_attached is False)
-        if first_probe and engine_gone:
-            self.peer.on_engine_detached(event.now_ns)
-            reason = problems.NEIGHBOURS_REACHABLE if neighbour_alive else problems.engine_lost(view.detail)
-            self._enter(SecondaryState.ENGINE_LOST, reason)
-            self._emit(ev.Alarm(reason))
-        elif first_probe or not (view.alive or neighbour_alive):
-            self._enter(SecondaryState.PROBING, problems.primary_lost(view.detail))
-            self._fence()
-
-    # ------------------------------------------------------------ switchover
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
-        """The old guest is paused at the last acked epoch with its output blocked, so no fence is needed. It does not
-        matter for how long it has had no engine. During a fence, wait for the primary to repeat the message.
-        """
-        if self.state is SecondaryState.FAILED and self.failover.is_fenced:
-            self._relinquish(event)
+        """Record that the old guest is paused at the last acked epoch, for which the arbiter orders the claim."""
+        if self.held or self.writing or self.state in (SecondaryState.CLAIMED, SecondaryState.PROMOTING, *PROMOTED):
+            return  # the primary repeats its message
+        if self.has_claimed:
+            term = self.term - 1 if self.failed_over else self.term
+            same = event.term == term and (self.committed is None or event.epoch == self.session.handover)
+            if same and self.failure and not self.suspect:
+                self._report(a.SwitchoverFailed(event.term, event.epoch))
+        elif event.in_session and event.epoch == self.session.replica_epoch:
+            if self.suspect:
+                self._reject_replica(self.suspect)
+            else:
+                self.session.handover = event.epoch
+                self.session.supersede_vm()  # the old guest has not run since that checkpoint
+
+    # ------------------------------------------------------------ the arbiter
+
+    def _report(self, event: a.ArbiterEvent) -> None:
+        self._execute(self.arbiter.handle(event, self.report))
+
+    def _execute(self, commands: list[a.Command]) -> None:
+        for command in commands:
+            match command:
+                case a.AwaitEngine(reason):
+                    self._enter(SecondaryState.ENGINE_LOST, reason)
+                    self._replay_deferred()
+                case a.DeclareLost(reason):
+                    self._enter(SecondaryState.PEER_LOST, reason)
+                case a.Hold():
+                    self.held = True
+                case a.Resume():
+                    self._resume()
+                case a.Claim():
+                    self._claim(command)
+                case a.Obey(record):
+                    self._obey(record)
+                case a.Invalidate():
+                    self._invalidate(problems.GUEST_RESTARTED)
+                case ev.AdoptRecord() | ev.CancelPromotion():
+                    self._write(command)
+                case _:
+                    self._emit(command)
+
+    def _resume(self) -> None:
+        self.held = False
+        # A part proves nothing, because bulk frames may stay queued long after their sender has died.
+        if any(not isinstance(each, ev.PartComplete) for each in self.deferred):
+            self._on_primary_returned(sent_replica=False)
+        self._replay_deferred()
+
+    def _claim(self, claim: a.Claim) -> None:
+        self.claim, self.held = claim, False
+        self.session.delayed_replies = None  # they are outdated
+        self._suspend_epochs()
+        self._enter(SecondaryState.CLAIMING, claim.reason)
+        self._keep_only_deferred_hello()
+        self._replay_deferred()  # which refuses it
+
+    def _store_claim(self) -> None:
+        """Store the claim. If the replica has a defect by now, wait for an operator's override."""
+        if (defect := self.defect) and not self.overridden:
+            self._fail(defect, retry_ns=None)
             return
-        busy = self.failover.is_fenced or self.failover.step is FailoverStep.FENCING or self.storing_term
-        if busy or self.state in PROMOTED or not event.in_session or event.epoch != self.session.replica_epoch:
+        assert self.claim is not None, "the state is `claiming`"
+        assert self.committed is not None, "a claim requires an acked epoch"
+        self._write(
+            ev.StoreClaim(
+                self.term,
+                self.committed,
+                self.next_epoch,
+                secondary_vm=self.session.needs_overlay,
+                complete=self.claim.complete and not defect,
+                handover=self.handover,
+                proof=self.claim.proof,
+            )
+        )
+
+    def _change_arbiter(self, record: Ownership) -> None:
+        """The terms of two arbiters are unrelated, so nothing of the old one's is kept."""
+        if self.held:
+            self._emit(ev.CancelFence())
+        self.arbiter, self.held = arbiter_of(record)(self._policy), False
+        self._enter_term(record)
+        self._close_session(problems.ARBITER_CHANGED)
+
+    # ------------------------------------------------------------ the stored record
+
+    def _write(self, write: ev.RecordWrite) -> None:
+        self.writing = write
+        self._emit(write)
+
+    def _on_record_stored(self, write: ev.RecordWrite, record: Ownership) -> None:
+        self.writing = None
+        if arbiter_of(record) is not type(self.arbiter):
+            self._change_arbiter(record)
+        elif isinstance(write, ev.AdoptTerm):
+            self.record = record
+            self._on_term_adopted(write.term)
+        elif isinstance(write, ev.CancelPromotion):
+            self._on_cancelled(record)
+        elif record.term > self.term or self.claim is None:
+            self._obey(record)
+        elif record.has_claim:
+            self.record, self.failure = record, None
+            self._enter(
+                SecondaryState.CLAIMED, self.defect if self.defect and not self.overridden else problems.CLAIMED
+            )
+        elif self.committed is not None:  # the record was lost, and the claim with it
+            self._claim(self.claim)
+        else:
+            self._close_session(problems.term_ended(record.term))
+        self._replay_deferred()
+
+    def _on_record_failed(self, event: ev.RecordFailed) -> None:
+        self.writing = None
+        match event.write:
+            case ev.AdoptTerm():
+                self._refuse_term(problems.term_not_stored(event.text))
+            case ev.StoreClaim():
+                self._fail(problems.claim_failed(event.text), event.now_ns + RETRY_NS)
+            case ev.AdoptRecord(_, successor):
+                self._fail(problems.record_not_adopted(successor.term, event.text), event.now_ns + RETRY_NS)
+            case ev.CancelPromotion() if event.record and event.record.is_promotion_cancelled:
+                self._on_cancelled(event.record)  # the guest can no longer start, and the next write syncs that
+            case ev.CancelPromotion():
+                self._emit(ev.Alarm(problems.not_relinquished(event.text)))
+        self._replay_deferred()
+
+    def _on_cancelled(self, record: Ownership) -> None:
+        """Drop the replica if the promotion is cancelled, or its claim was never stored."""
+        if record.is_promotion_cancelled or (record.copy is Copy.STALE and not record.has_claim):
+            assert self.failure is not None, "only a failed switchover is cancelled"
+            reason = problems.relinquished(self.failure)
+            self._enter_term(record)
+            self._invalidate(reason)
+            self._emit(ev.Alarm(reason))
+
+    def _obey(self, record: Ownership) -> None:
+        """Start the guest if the claim has won. Any other new term ends the session and the replica."""
+        if record.term == self.term:
+            self.record = record
+            if record.is_promotion_cancelled and self.state in STARTING:
+                self._close_session(problems.PROMOTION_CANCELLED)
             return
-        if self.suspect:
-            self._reject_replica(self.suspect)
+        has_claimed_replica = self.state in CLAIMS and self.committed is not None and not self.pending
+        relinquished = record.cause is Cause.RELINQUISH and self.state is SecondaryState.INVALIDATED
+        kept_reason = self.reason if relinquished and not self.failure else None
+        self._enter_term(record)
+        if not (has_claimed_replica and _is_promoting(record)):
+            self._close_session(kept_reason or problems.term_ended(record.term))
+        if _is_promoting(record):
+            self._promote(problems.claim_won(record.term))
+
+    def _enter_term(self, record: Ownership) -> None:
+        self.record, self.term, self.next_epoch = record, record.term, max(self.next_epoch, record.next_epoch)
+        self.writing = self.override = self.failure = self.retry_ns = None
+
+    def _close_session(self, reason: Problem) -> None:
+        """End the session without a message, and drop the replica and any incomplete claim or promotion."""
+        if self.state in (SecondaryState.WAITING, *PROMOTED):  # a promoted guest may be using the volumes
+            self._enter(SecondaryState.WAITING, reason)
         else:
-            self.session.handover = event.epoch
-            self.session.supersede_vm()  # the old guest has not run since that checkpoint
-            self._accept_handover()
+            self._invalidate(reason)
+        self.session = SessionState()
 
-    def _accept_handover(self) -> None:
-        if not (self.pending or self.storing_term):
-            self.failover.defects_at_attempt = ()
-            self._start_promotion(problems.HANDED_OVER)
-
-    def _relinquish(self, event: ev.HandoverReceived) -> None:
-        """Return a guest that could not be started. The repeated HANDOVER shows that its primary can still resume
-        it.
-        """
-        failover = self.failover
-        term = self.term - 1 if failover.has_term else self.term
-        same = event.term == term and (failover.step is FailoverStep.RESUMED or event.epoch == self.session.handover)
-        if same and not (failover.relinquish or self.storing_term or self.suspect):
-            failover.relinquish = ev.Relinquish(event.term, event.epoch)
-            self._enter(SecondaryState.PROMOTING, self.reason)  # nothing is retried in this state
-            self._emit(failover.relinquish)
-
-    def _on_relinquish_done(self, event: ev.RelinquishDone) -> None:
-        assert self.reason is not None, "a step of the promotion has failed"
-        self.failover.relinquish_unsynced = event.unsynced
-        if event.relinquished:
-            self.failover.enter(FailoverStep.NONE)
-            self._invalidate(problems.relinquished(self.reason))
-            self._emit(ev.Alarm(self.reason))
-        else:
-            self._fail(self.reason, event.now_ns)
-
-    # ------------------------------------------------------------ fencing
-
-    def _fence(self) -> None:
-        """Fence once every acked epoch is committed and audited. Also wait while the term of a HELLO is being stored,
-        because that guest is newer than the replica.
-        """
-        if self.pending or self.storing_term:
-            self.failover.enter(FailoverStep.FENCE_PENDING)
-        else:
-            self._start_fence(FailoverStep.FENCING)
-
-    def _start_fence(self, step: FailoverStep) -> None:
-        """Fence the primary. For a stale or defective replica, stop nothing and require an operator's override."""
-        failover, ahead_ns, epoch = self.failover, self.peer.ahead_ns, self.session.replica_epoch
-        failover.enter(step)
-        failover.defects_at_attempt = self.defects
-        self._enter(SecondaryState.FENCING, self.reason)
-        if self.defects or ahead_ns:
-            failover.override_reason = problems.override_required(epoch, self.suspect, self.session.outdated, ahead_ns)
-            self._emit(ev.RequireOverride(failover.attempt, ahead_ns, self.defects))
-        else:
-            failover.override_reason = None
-            failover.unproven_fence_epoch = self.committed
-            self._emit(ev.FencePeer(failover.attempt))
-
-    def _on_fence_done(self, event: ev.FenceDone) -> None:
-        failover, result = self.failover, event.result
-        already_fenced = failover.step is FailoverStep.AWAITING_OVERRIDE
-        if event.attempt != failover.attempt or not (failover.step is FailoverStep.FENCING or already_fenced):
-            return
-        if not already_fenced:
-            failover.enter(FailoverStep.NONE)
-        if self.state is not SecondaryState.FENCING:  # the guest has ended meanwhile
-            self._emit(ev.ClearFailoverRecord())
-            if result.fenced:
-                self._emit(ev.Alarm(problems.fenced_after_end(self.reason, result.detail)))
-            self._replay_deferred()
-        elif result.fenced:
-            self._start_promotion(problems.fenced(result.detail))
-        else:
-            self._on_not_fenced(event)
-            if not already_fenced and any(not isinstance(each, ev.PartComplete) for each in self.deferred):
-                self._on_primary_returned()  # a control message arrived during the fence
-
-    def _on_not_fenced(self, event: ev.FenceDone) -> None:
-        failover = self.failover
-        if event.cancelled:
-            self._clear_failed_fence()
-            failover.unproven_fence_epoch = None
-        if failover.may_have_fenced:
-            failover.late_fence_until_ns = event.now_ns + self._late_fence_ns
-        if event.no_override and failover.override_reason:
-            problem = failover.override_reason
-        else:
-            problem = problems.not_fenced(event.result.detail)
-        self._fail(problem, event.now_ns)
-
-    def _fail(self, problem: Problem, now_ns: int) -> None:
-        failover = self.failover
-        if problem != failover.last_failure:
+    def _fail(self, problem: Problem, retry_ns: int | None) -> None:
+        if problem != self.failure:
             self._emit(ev.Alarm(problem))
-        failover.last_failure = problem
-        failover.retry_ns = now_ns + (RESUME_RETRY_NS if failover.step is FailoverStep.RESUMED else RETRY_NS)
-        self._enter(SecondaryState.FAILED, problem)
+        self.reason = self.failure = problem
+        self.retry_ns = retry_ns
 
     # ------------------------------------------------------------ promotion
 
-    def _start_promotion(self, reason: Problem) -> None:
-        """Start the guest here, because the old one is proven to be stopped."""
-        self.failover.enter(FailoverStep.FENCED)
-        self.failover.relinquish, self.failover.relinquish_unsynced = None, False
-        self.session.delayed_replies = None  # they are outdated; the engine repeats its HELLO, and is refused
-        self._suspend_epochs()
+    def _promote(self, reason: Problem | None) -> None:
+        """Start the guest, whatever defect has appeared since the claim: the replica is the only copy of its memory."""
         self._enter(SecondaryState.PROMOTING, reason)
-        self._keep_only_deferred_hello()
-        self._replay_deferred()  # which refuses it
-        self._promote()
-
-    def _promote(self) -> None:
-        """Run or retry the next step after the fence: store the new term, then start the guest."""
-        step = self.failover.step
-        new_defect = step is not FailoverStep.RESUMED and self.defects != self.failover.defects_at_attempt
-        if step is FailoverStep.AWAITING_OVERRIDE or new_defect:
-            self._start_fence(FailoverStep.AWAITING_OVERRIDE)
-            return
-        self._enter(SecondaryState.PROMOTING, self.reason)
-        if self.failover.relinquish and self.failover.relinquish_unsynced:
-            self._emit(self.failover.relinquish)
-        elif step is FailoverStep.FENCED:
-            handover = self.committed if self.handover else None
-            complete = self.handover or not (self.defects or self.peer.ahead_ns)
-            merge = self.session.needs_overlay
-            self._emit(ev.StoreTerm(self.term + 1, Copy.CURRENT, self.next_epoch, handover, merge, complete))
-        elif step is FailoverStep.RESUMED:
+        if self.committed is None:
             self._emit(ev.ResumeFailover())
         else:
-            assert self.committed is not None, "fencing requires a committed epoch"
-            self._emit(ev.StartGuest(self.committed, self.session.needs_overlay))
+            self._emit(ev.StartGuest(self.committed, self.session.needs_overlay, self.arbiter.may_boot(self.record)))
 
-    def _on_failover_term_stored(self, term: int) -> None:
-        if self.state is SecondaryState.PROMOTING and self.failover.step is FailoverStep.FENCED:
-            self.failover.enter(FailoverStep.TERM_STORED)
-            self.term = term
-            self._promote()
+    def _on_start_failed(self, event: ev.StartFailed) -> None:
+        if event.memory_lost:  # only the volumes remain, as after the death of this process
+            self.session.clear_replica()
+        problem = event.memory_lost or problems.promotion_failed(event.text)
+        self._enter(SecondaryState.FAILED, problem)
+        self._fail(problem, event.now_ns + (RESUME_RETRY_NS if self.resumes_failover else RETRY_NS))
 
     def _on_guest_started(self, domid: int) -> None:
-        self.failover.enter(FailoverStep.NONE)
-        self.failover.missing_since_ns = None
+        self._missing_since_ns = None
         self._enter(SecondaryState.ACTIVE, problems.promoted(domid))
         self._emit(ev.ClearFailoverRecord())
 
     def _on_guest_polled(self, event: ev.GuestPolled) -> None:
-        failover = self.failover
         if event.running:
-            failover.missing_since_ns = None
+            self._missing_since_ns = None
             if self.state is SecondaryState.ENDED:
                 self._enter(SecondaryState.ACTIVE, problems.promoted_earlier(self.term))
             return
-        if failover.missing_since_ns is None:
-            failover.missing_since_ns = event.now_ns
-        if self.state is SecondaryState.ACTIVE and event.now_ns - failover.missing_since_ns >= GONE_NS:
+        if self._missing_since_ns is None:
+            self._missing_since_ns = event.now_ns
+        if self.state is SecondaryState.ACTIVE and event.now_ns - self._missing_since_ns >= GONE_NS:
             self._enter(SecondaryState.ENDED, problems.promoted_guest_gone(self.term))
 
     # ------------------------------------------------------------ exit of the process
@@ -862,10 +794,19 @@ class SecondaryMachine(MachineState):
         """Log why the exit is delayed, and ask the primary to invalidate the replica. The primary then unblocks the
         guest's output and runs unprotected until the next secondary starts.
         """
-        if (delay := self.exit_delay) and self.state not in self.exit.logged:
-            self.exit.logged.add(self.state)
+        if (delay := self.exit_delay) and (self.state, delay.hint) not in self.exit.logged:
+            self.exit.logged.add((self.state, delay.hint))
             self._emit(ev.LogExitDelay(delay, urgent=self.has_only_copy))
         if event.may_request and self.needs_invalidation and event.now_ns >= self.exit.next_request_ns:
             assert self.session.number is not None, "a replica belongs to a session"
             self.exit.next_request_ns = event.now_ns + SHUTDOWN_REQUEST_NS
             self._emit(ev.SendShutdownRequest(self.session.number))
+
+
+def _is_promoting(record: Ownership) -> bool:
+    """Return whether this host's claim has won, and its failover has neither completed nor been cancelled."""
+    return record.failover is not None and record.failover.is_of(record) and not record.is_promotion_cancelled
+
+
+def _claim_of(failover: FailoverRecord) -> a.Claim:
+    return a.Claim(failover_problems.fenced(failover.proof), failover.proof, failover.complete)

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
+from checkpointd.ha.standby.problems import FORCE, FORCE_IF_LOST
 from checkpointd.util.problem import Problem
+from checkpointd.util.problem import sentence as sentence
 
-_FORCE = "`checkpointd failover GUEST --force`"
 _ERROR_SHOWN = 200  # characters of an exception in a message, which must fit into REFUSED; the log has all
 _REPORT = "Report this as a bug, with the output of `checkpointd diagnose` from both hosts."
-_FORCE_IF_LOST = f"If the primary's host is lost, make sure that it is powered off, then run {_FORCE}."
 _DISCARD = "To drop this copy, run `checkpointd discard GUEST`."
-_START_ENGINE = "Start `checkpointd primary` for the guest on that host."
-
-
-def sentence(text: object) -> str:
-    """Return an error text or a Problem with exactly one final full stop."""
-    return f"{str(text).rstrip('. ')}."
 
 
 # ---------------------------------------------------------------- replication
@@ -118,50 +112,7 @@ def invariant_violated(what: str) -> Problem:
     return Problem("invariant-violated", f"Internal error in checkpointd: {what}.", _REPORT)
 
 
-# ---------------------------------------------------------------- loss of the engine or the host
-
-PEER_TIMEOUT = Problem(
-    "peer-timeout",
-    "No heartbeat from the primary within --peer-timeout. The secondary checks the primary's host, and attempts a "
-    "failover if it is lost.",
-)
-ENGINE_RESTART_TIMEOUT = Problem(
-    "engine-restart-timeout",
-    "The engine was not restarted in time. The secondary attempts to fence the host and fail over.",
-)
-NEIGHBOURS_REACHABLE = Problem(
-    "engine-unreachable",
-    "The guest's engine is unreachable. Its host is not fenced, because engines of other guests there are reachable.",
-    f"Check whether the guest runs there. If it does not, run {_FORCE} here.",
-)
-FENCE_WITHHELD = Problem(
-    "fence-withheld",
-    "The guest has no engine and does not run. Its host is not fenced, because other protected guests run there.",
-    "Run `checkpointd recover GUEST --force` on that host, then start the guest's primary.",
-)
-
-
-def engine_lost(detail: str, *, has_replica: bool = True) -> Problem:
-    effect = "The guest is not protected." if has_replica else "No epoch is committed. Failover is not possible."
-    return Problem("engine-lost", f"The engine is lost, but its host is up: {sentence(detail)} {effect}", _START_ENGINE)
-
-
-def primary_lost(detail: str) -> Problem:
-    return Problem(
-        "primary-lost",
-        f"The primary is considered lost: {sentence(detail)} The secondary attempts to fence it and fail over.",
-    )
-
-
 # ---------------------------------------------------------------- failover
-
-HANDED_OVER = Problem("handed-over", "The primary has handed the guest over. The guest is being started here.")
-HANDOVER_WITHOUT_REPLICA = Problem("no-replica", "It has no replica of the last epoch.")
-HANDOVER_UNDECIDED = Problem(
-    "handover-undecided",
-    "Its ownership record does not rule out that the guest has run there.",
-    "Run `checkpointd status` on the secondary.",
-)
 
 
 def relinquished(cause: Problem) -> Problem:
@@ -172,35 +123,9 @@ def relinquished(cause: Problem) -> Problem:
     )
 
 
-def fenced(proof: str) -> Problem:
-    return Problem("fenced", f"Fencing is complete: {sentence(proof)} The guest is being started here.")
-
-
-def fenced_after_end(reason: Problem | None, proof: str) -> Problem:
-    return Problem(
-        "fenced-after-end",
-        f"{reason} A fence in progress still stopped the host: {sentence(proof)}",
-        "Power that host on again, and check its guests.",
-    )
-
-
-def not_fenced(error: str) -> Problem:
-    text = f"The primary is not fenced: {sentence(error)} The guest is not started here."
-    return Problem("fence-failed", text, "Fencing is retried. If it keeps failing, see `checkpointd runbook failed`.")
-
-
-def replica_stale(epoch: int | None, ahead_ns: int) -> Problem:
-    return Problem(
-        "replica-stale",
-        f"The primary is unreachable, and the guest may have run there for {ahead_ns // 1_000_000_000} s or more after "
-        f"the replica's epoch {epoch}. Automatic failover is disabled.",
-        _FORCE_IF_LOST,
-    )
-
-
 def replica_suspect(epoch: int | None, cause: Problem) -> Problem:
     text = f"{cause.message} The replica (epoch {epoch}) may be corrupt. Automatic failover is disabled."
-    return Problem("replica-suspect", text, _FORCE_IF_LOST)
+    return Problem("replica-suspect", text, FORCE_IF_LOST)
 
 
 def secondary_vm_lost(epoch: int | None, cause: str, *, boots: bool = False) -> Problem:
@@ -218,7 +143,7 @@ def checkpoint_outdated(lost: Problem) -> Problem:
         lost.code,
         lost.message,
         "Only the primary's host has the guest's later changes: if possible, continue the guest there. Otherwise make "
-        f"sure that it is powered off, then run {_FORCE}, which discards those changes.",
+        f"sure that it is powered off, then run {FORCE}, which discards those changes.",
     )
 
 
@@ -232,17 +157,10 @@ def vm_lost_in_promotion(cause: str) -> Problem:
     )
 
 
-def override_required(epoch: int | None, suspect: Problem | None, vm_lost: Problem | None, ahead_ns: int) -> Problem:
-    """Return the most serious reason why a failover waits for an operator."""
-    if suspect:
-        return replica_suspect(epoch, suspect)
-    return checkpoint_outdated(vm_lost) if vm_lost else replica_stale(epoch, ahead_ns)
-
-
-def promotion_failed(action: str, error: str) -> Problem:
+def promotion_failed(error: str) -> Problem:
     return Problem(
         "promotion-failed",
-        f"The old guest is stopped, but {action} failed: {sentence(error)}",
+        f"The old guest is stopped, but starting the guest failed: {sentence(error)}",
         "Fix the cause; the start is retried every second. Do not stop the secondary.",
     )
 
@@ -272,25 +190,14 @@ def promoted_guest_gone(term: int) -> Problem:
     )
 
 
-# ---------------------------------------------------------------- failover in a cluster
+# ---------------------------------------------------------------- the claim and the next record
 
-_CHECK_AGENT = "If this persists, check the agent and etcd with `checkpointd status`."
-OWNER_UNREACHABLE = Problem(
-    "owner-unreachable",
-    "No heartbeat from the primary within --peer-timeout. The agent starts a failover if etcd has quorum.",
-    _CHECK_AGENT,
-)
-ENGINE_NOT_RESTARTED = Problem(
-    "engine-not-restarted",
-    "The engine was not restarted within --engine-restart-timeout. The agent starts a failover if etcd has quorum.",
-    _CHECK_AGENT,
-)
-CLAIMING = Problem("claiming", "Acknowledgements have stopped. The disks and the claim are being stored.")
-CLAIMED = Problem("claimed", "The claim is stored. The record in etcd decides the owner.", _CHECK_AGENT)
+_CHECK_STATUS = "If this persists, run `checkpointd status`, which in a cluster also checks the agent and etcd."
+CLAIMED = Problem("claimed", "The claim is stored. The next record decides the owner.", _CHECK_STATUS)
 CLAIMED_EARLIER = Problem(
     "claimed",
-    "An earlier process stored a claim, and its memory replica is lost. The record in etcd decides the owner.",
-    _CHECK_AGENT,
+    "An earlier process stored a claim, and its memory replica is lost. The next record decides the owner.",
+    _CHECK_STATUS,
 )
 PROMOTION_CANCELLED = Problem("promotion-cancelled", "The agent has cancelled the failover. The replica is dropped.")
 
@@ -298,7 +205,7 @@ PROMOTION_CANCELLED = Problem("promotion-cancelled", "The agent has cancelled th
 def claim_failed(error: str) -> Problem:
     return Problem(
         "claim-failed",
-        f"Cannot store the claim: {sentence(error)} There is no failover yet.",
+        f"Cannot store the claim: {sentence(error)} The guest is not started here yet.",
         "Fix the cause; the claim is retried every second.",
     )
 
@@ -307,17 +214,24 @@ def claim_won(term: int) -> Problem:
     return Problem("claim-won", f"This host owns the guest in term {term}. The guest is being started here.")
 
 
-def term_ended(term: int) -> Problem:
-    cause = f"Term {term} of the guest has begun." if term else "The guest has left the cluster."
-    return Problem("term-ended", f"{cause} This host has no replica of the guest.")
-
-
-def exit_awaits_agent(epoch: int | None) -> Problem:
+def record_not_adopted(term: int, error: str) -> Problem:
     return Problem(
-        "exit-awaits-agent",
-        f"Exit is delayed until the cluster has decided the owner: epoch {epoch} may be the only copy of the guest.",
-        f"{_CHECK_AGENT} {_DISCARD}",
+        "term-not-stored",
+        f"Cannot store term {term}: {sentence(error)} The guest is not running here.",
+        "Fix the cause; the write is retried every second. Do not stop the secondary.",
     )
+
+
+def not_relinquished(error: str) -> Problem:
+    text = f"Cannot return the guest to its primary, so its start is retried here: {sentence(error)}"
+    return Problem("promotion-failed", text)
+
+
+def term_ended(term: int) -> Problem:
+    return Problem("term-ended", f"The guest is in term {term}. This host has no replica of it.")
+
+
+ARBITER_CHANGED = Problem("term-ended", "The guest has joined or left the cluster. This host has no replica of it.")
 
 
 # ---------------------------------------------------------------- exit of the process
@@ -341,11 +255,11 @@ def exit_awaits_failover(step: str) -> Problem:
     return Problem("exit-awaits-failover", f"Exit is delayed: {step}.", _DISCARD)
 
 
-def exit_awaits_fence(epoch: int | None, reason: Problem | None) -> Problem:
+def exit_awaits_arbiter(epoch: int | None, reason: Problem | None) -> Problem:
     return Problem(
-        "exit-awaits-fence",
+        "exit-awaits-failover",
         f"Exit is delayed: the primary is unreachable, so epoch {epoch} may be the only copy of the guest. {reason}",
-        f"Fix the fence, or make sure that the primary's host is powered off and run {_FORCE}. {_DISCARD}",
+        f"Fix the cause, or make sure that the primary's host is powered off and run {FORCE}. {_DISCARD}",
     )
 
 

@@ -7,9 +7,8 @@ that machine can only object.
 from __future__ import annotations
 
 from checkpointd.ha.ownership import Ownership
-from checkpointd.secondary.machine.cluster import admits
-from checkpointd.secondary.machine.states import PROMOTED, FailoverStep, MachineState
-from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.ha.standby.arbiter import Sender
+from checkpointd.secondary.machine.states import PROMOTED, MachineState, arbiter_of
 from checkpointd.wire.messages import Hello
 
 
@@ -26,14 +25,13 @@ def is_replica_current(failed: MachineState, record: Ownership, hello: Hello, in
 
 def may_be_failing_over(failed: MachineState) -> bool:
     """Return whether a job of this machine may still fence, claim or start the guest."""
-    return failed.muted or failed.storing_term or failed.failover.step is not FailoverStep.NONE
+    return failed.held or failed.muted or failed.has_claimed or failed.writing is not None
 
 
 def may_report_no_replica(record: Ownership, key: str, hello: Hello) -> bool:
     """Return whether the primary with this public key may release its output, provided that the replica is dropped. No
     fence, claim or promotion may have begun in its term.
     """
-    if hello.arbiter is ArbiterKind.CLUSTER:
-        return admits(record, key, hello.term)
+    admitted = arbiter_of(record).admits(record, Sender(hello.arbiter, key, hello.term))
     first_free_term = record.term + 1 if record.promoted else record.term
-    return record.arbiter is ArbiterKind.PAIR and record.failover is None and hello.term >= first_free_term
+    return admitted and record.failover is None and hello.term >= first_free_term

@@ -6,19 +6,21 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.states import SecondaryState
+from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.arbiter import Claim, FailoverPolicy, Standby, StandbyArbiter
+from checkpointd.ha.standby.cluster import ClusterArbiter
+from checkpointd.ha.standby.pair import PairArbiter
+from checkpointd.ha.standby.record_writes import RecordWrite
 from checkpointd.secondary.machine import problems
-from checkpointd.secondary.machine.peer_state import OldGuestStatus, PeerState
+from checkpointd.secondary.machine.peer_state import PeerState
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine.events import Instruction, Relinquish, SecondaryEvent
+    from checkpointd.secondary.machine.events import Instruction, SecondaryEvent
 
-# ns; retry interval after a failure to fence, store the term or start the guest. The guest is down meanwhile, but
-# shorter intervals would overload a failing toolstack.
-RETRY_NS = 1_000_000_000
-# ns; retry interval for an interrupted failover. It is longer, because an operator has to fix the cause.
+# ns; retry interval for an interrupted failover. It exceeds RETRY_NS, because an operator has to fix the cause.
 RESUME_RETRY_NS = 10_000_000_000
 
 
@@ -26,17 +28,13 @@ RESUME_RETRY_NS = 10_000_000_000
 PROMOTED = (SecondaryState.ACTIVE, SecondaryState.ENDED)
 # States in which epochs are replicated and no failover is in progress.
 REPLICATING = (SecondaryState.SYNCING, SecondaryState.STANDBY)
+# States in which this host owns the guest's term, and has not started the guest yet.
+STARTING = (SecondaryState.PROMOTING, SecondaryState.FAILED)
 
 
-class FailoverStep(Enum):
-    NONE = auto()
-    PROBING = auto()  # a ProbePeer is in progress
-    FENCE_PENDING = auto()  # fence once every acked epoch is committed and no later term is being stored
-    FENCING = auto()  # a FencePeer, RequireOverride or StoreClaim is in progress, even if the guest has ended since
-    AWAITING_OVERRIDE = auto()  # the old guest is stopped, but the replica has a defect and needs `failover --force`
-    FENCED = auto()  # the old guest is stopped; the new term is not stored yet
-    TERM_STORED = auto()  # the new term is on stable storage; the guest is being started
-    RESUMED = auto()  # an earlier process stored the term; its failover is being completed
+def arbiter_of(record: Ownership) -> type[StandbyArbiter]:
+    """Return the guest's arbiter. Nothing else in the secondary distinguishes a pair from a cluster."""
+    return ClusterArbiter if record.arbiter is ArbiterKind.CLUSTER else PairArbiter
 
 
 class EpochAcceptance(Enum):
@@ -45,14 +43,6 @@ class EpochAcceptance(Enum):
     ACCEPTED = auto()
     SUSPENDED = auto()  # not until the engine sends HELLO again
     NEEDS_RESYNC = auto()  # never: a new session has to start with a full sync
-
-
-@dataclass(frozen=True, slots=True)
-class FailoverPolicy:
-    # How long to wait for a new engine while the host is up and the guest is stalled. Also how far a guest may run
-    # ahead of the replica before a failover needs an operator.
-    engine_restart_ns: int
-    late_fence_ns: int  # for how long a fence that has failed may still take effect
 
 
 @dataclass(slots=True)
@@ -108,54 +98,11 @@ class SessionState:
 
 
 @dataclass(slots=True)
-class FailoverProgress:
-    step: FailoverStep = FailoverStep.NONE
-    attempt: int = 0  # number of the last probe or fence; results of earlier ones are ignored
-    retry_ns: int = 0  # in FAILED: when to retry
-    relinquish: Relinquish | None = None  # this promotion's attempt. After a failure, only the start is retried
-    relinquish_unsynced: bool = False  # see RelinquishDone. Then only `relinquish` is retried
-    fence_withheld: bool = False  # the engine restart has timed out, but the host is spared for its other guests
-    override_reason: Problem | None = None  # why the current attempt needs `failover --force`
-    # The machine's `defects` when the last attempt started. An operator's override covers only these.
-    defects_at_attempt: tuple[Problem, ...] = ()
-    last_failure: Problem | None = None  # suppresses repeated alarms; cleared by the next commit
-    # The committed epoch at the last fence of this session that may have stopped the old guest, without proof. None:
-    # there was no such fence, or the guest is known to have survived it.
-    unproven_fence_epoch: int | None = None
-    late_fence_until_ns: int | None = None  # until then, a failed fence may still stop the old host
-    missing_since_ns: int | None = 0  # of the promoted guest on this host; None: the last poll found it; 0: none did
-
-    @property
-    def is_fenced(self) -> bool:
-        """Whether the old guest is stopped and the new one does not run yet."""
-        return self.step in (FailoverStep.AWAITING_OVERRIDE, FailoverStep.FENCED) or self.has_term
-
-    @property
-    def has_term(self) -> bool:
-        """Whether the failover's term is stored and the guest does not run yet."""
-        return self.step in (FailoverStep.TERM_STORED, FailoverStep.RESUMED)
-
-    @property
-    def may_have_fenced(self) -> bool:
-        return self.unproven_fence_epoch is not None
-
-    def enter(self, step: FailoverStep) -> None:
-        self.step = step
-        if step in (FailoverStep.PROBING, FailoverStep.FENCING, FailoverStep.AWAITING_OVERRIDE):
-            self.attempt += 1
-
-    def cancel(self) -> None:
-        """Cancel a probe or a pending fence. A fence in progress ends only with its FenceDone."""
-        if self.step in (FailoverStep.PROBING, FailoverStep.FENCE_PENDING):
-            self.step = FailoverStep.NONE
-
-
-@dataclass(slots=True)
 class ExitProgress:
     """Progress of the daemon's shutdown for one guest."""
 
     next_request_ns: int = 0  # when to repeat the shutdown request; 0: none was sent
-    logged: set[SecondaryState] = field(default_factory=set)  # states for which the delay has been logged
+    logged: set[tuple[SecondaryState, str]] = field(default_factory=set)  # the state and hint of each logged delay
     primary_reconnected: bool = False  # a HELLO after the invalidation proves that INVALIDATED has arrived
 
 
@@ -168,12 +115,17 @@ class MachineState:
         self.term = record.term
         self.next_epoch = record.next_epoch  # the first unused epoch number
         self.session = SessionState()
-        self.peer = PeerState(policy.engine_restart_ns)
-        self.failover = FailoverProgress()
+        self.peer = PeerState()
         self.exit = ExitProgress()
-        self.muted = False  # in a cluster: no primary may get any message
-        self.storing_term = False  # the later term of a HELLO is being stored
-        self.deferred: list[SecondaryEvent] = []  # events that wait for the result of a fence or of storing a term
+        self.record = record  # the last one that was stored or obeyed
+        self.arbiter = arbiter_of(record)(policy)
+        self.held = False  # from the arbiter's Hold until its Resume or Claim
+        self.claim: Claim | None = None  # in `claiming` and `claimed`
+        self.override: tuple[Problem, ...] | None = None  # the defects that `failover --force` has accepted
+        self.writing: RecordWrite | None = None  # in progress; there is one at a time
+        self.failure: Problem | None = None  # the last one of a step from the claim to the start
+        self.retry_ns: int | None = None  # of that step; None: it is not delayed
+        self.deferred: list[SecondaryEvent] = []  # events that wait for the end of `peer-lost`, a hold or a write
         self.suspect: Problem | None = None  # a violated invariant, because of which the replica may be corrupt
 
     @property
@@ -199,12 +151,61 @@ class MachineState:
         return tuple(each for each in (self.suspect, self.session.outdated) if each)
 
     @property
+    def defect(self) -> Problem | None:
+        """The most serious of the defects, with advice for the operator."""
+        if self.suspect:
+            return problems.replica_suspect(self.session.replica_epoch, self.suspect)
+        return (lost := self.session.outdated) and problems.checkpoint_outdated(lost)
+
+    @property
+    def overridden(self) -> bool:
+        """Whether an operator's override applies. It does not cover a later defect."""
+        return self.override is not None and self.override == self.defects
+
+    @property
+    def settled(self) -> bool:
+        return not self.pending and self.writing is None and self.retry_ns is None
+
+    @property
+    def report(self) -> Standby:
+        """What the arbiter decides by."""
+        peer = self.peer
+        return Standby(
+            self.state,
+            self.record,
+            self.session.replica_epoch,
+            self.settled,
+            self.handover,
+            self.defect,
+            self.overridden,
+            peer.unreachable_ns,
+            peer.last_contact_ns,
+            peer.engine_reported_lost,
+            peer.host_reported_lost,
+        )
+
+    @property
+    def muted(self) -> bool:
+        """Whether no primary may get any message."""
+        return self.arbiter.mutes(self.record)
+
+    @property
+    def has_claimed(self) -> bool:
+        """Whether a claim has begun, and the guest does not run here yet."""
+        return self.state in CLAIMS or self.state in STARTING
+
+    @property
+    def resumes_failover(self) -> bool:
+        """Whether the guest has to start without a replica in this process, as after the death of an earlier one."""
+        return self.state in STARTING and self.committed is None
+
+    @property
     def may_ack_output(self) -> bool:
         """Whether an output ack may be sent. It is a promise like an epoch's ack, so it stops wherever acks do, and as
         soon as a failover is considered.
         """
         healthy = self.state is SecondaryState.STANDBY and self.accepts_epochs and not self.suspect
-        return healthy and not (self.muted or self.storing_term or self.handover or self.session.vm_lost)
+        return healthy and not (self.writing or self.handover or self.session.vm_lost)
 
     @property
     def promotes_vm(self) -> bool:
@@ -216,12 +217,12 @@ class MachineState:
         """Whether the secondary VM's disk overlay may have been merged. From then on only the steps of the failover
         report the VM's end, because only they can tell whether the volumes still belong to the checkpoint.
         """
-        return self.promotes_vm and (self.failover.is_fenced or self.muted)
+        return self.promotes_vm and self.has_claimed
 
     @property
     def failed_over(self) -> bool:
         """Whether this host owns the guest's term: the guest runs here, did, or will."""
-        return self.state in PROMOTED or self.failover.has_term
+        return self.state in PROMOTED or self.state in STARTING
 
     @property
     def is_idle(self) -> bool:
@@ -238,50 +239,38 @@ class MachineState:
     def evictable(self) -> bool:
         """Whether an operator may discard this copy: no primary uses it, and it is not being started."""
         in_use = self.state in REPLICATING and self.peer.reachable
-        return not (in_use or self.storing_term or self.state is SecondaryState.PROMOTING)
-
-    @property
-    def awaits_fence(self) -> bool:
-        """Whether the primary is unreachable, and the failover waits for a successful fence or an override."""
-        unproven = not self.failover.is_fenced or self.failover.step is FailoverStep.AWAITING_OVERRIDE
-        attempted = self.state in (SecondaryState.FENCING, SecondaryState.FAILED) and unproven
-        return attempted and self.peer.unreachable_ns > 0 and self.committed is not None
+        return not (in_use or self.writing or self.state is SecondaryState.PROMOTING)
 
     @property
     def can_force(self) -> bool:
         """Whether `failover --force` would start the guest here."""
-        spared = self.peer.guest is OldGuestStatus.RUNNING or self.failover.fence_withheld
-        unreachable = self.state is SecondaryState.ENGINE_LOST and self.peer.unreachable_ns > 0
-        return self.awaits_fence or (unreachable and spared)
+        return self.committed is not None and self.arbiter.accepts_override(self.report)
 
     @property
     def has_only_copy(self) -> bool:
         """Whether the replica may be the only copy: the old guest is unreachable or stopped, and none runs here. An
         interrupted failover does not count, because the next process finds it too.
         """
-        only = self.state is SecondaryState.FENCING or self.failover.is_fenced or self.awaits_fence
-        return only and self.failover.step is not FailoverStep.RESUMED
+        lost = self.state is SecondaryState.PEER_LOST and (self.held or self.can_force)
+        return (lost or self.has_claimed) and self.session.replica_epoch is not None
 
     @property
     def needs_invalidation(self) -> bool:
-        """Whether the primary relies on the replica, so that this process must not exit before INVALIDATE arrives. A
-        stale replica does not count, because it is never promoted automatically.
-        """
+        """Whether the primary relies on the replica, so that this process must not exit before INVALIDATE arrives."""
         match self.state:
             case SecondaryState.SYNCING:
                 return self.peer.unreachable_ns == 0 or self.session.replica_epoch is not None
-            case SecondaryState.STANDBY | SecondaryState.PROBING:
+            case SecondaryState.STANDBY:
                 return True
-            case SecondaryState.ENGINE_LOST:
-                return not self.peer.ahead_ns
-            case SecondaryState.FAILED if self.session.number is not None and self.committed is not None:
-                # A message during the failed fence has restarted the peer timeout, but may have been the last one.
-                return not (self.failover.is_fenced or self.awaits_fence or self.peer.ahead_ns)
+            case SecondaryState.ENGINE_LOST | SecondaryState.PEER_LOST:
+                # A message during a hold has restarted the peer timeout, but may have been the last one.
+                return not self.has_only_copy and self.arbiter.awaits_primary(self.report)
         return False
 
     def may_need_fence(self, *, recent_contact: bool) -> bool:
         """Return whether the primary's host may still have to be fenced for this guest."""
-        return self.committed is not None and (self.has_only_copy or (self.needs_invalidation and not recent_contact))
+        at_risk = self.has_only_copy or (self.needs_invalidation and not recent_contact)
+        return self.arbiter.needs_fence and self.committed is not None and at_risk
 
     def may_exit(self, *, timed_out: bool) -> bool:
         """Return whether this guest allows the process to exit. After a requested invalidation, the process stays until
@@ -294,17 +283,17 @@ class MachineState:
     @property
     def exit_delay(self) -> Problem | None:
         """Why this guest delays the exit of the process, or what it leaves to the next process."""
-        if self.failover.step is FailoverStep.RESUMED:
+        if self.resumes_failover:
             return problems.exit_leaves_failover(self.reason)
         if self.needs_invalidation:
             return problems.EXIT_AWAITS_PRIMARY
         if not self.has_only_copy:
             return None
         epoch = self.session.replica_epoch
-        if self.state is SecondaryState.FENCING:
+        if self.held:
             return problems.exit_awaits_failover("the old guest is being fenced")
-        if self.awaits_fence:
-            return problems.exit_awaits_fence(epoch, self.reason)
-        if self.state is SecondaryState.PROMOTING:
+        if self.can_force:
+            return problems.exit_awaits_arbiter(epoch, self.reason)
+        if self.failure is None:
             return problems.exit_awaits_failover(f"the guest is being started from epoch {epoch}")
         return problems.exit_awaits_start(epoch, self.reason)

@@ -198,7 +198,7 @@ def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cl
         "os.environ.pop('CHECKPOINTD_STRICT', None)\n"
         "quarantine.LAST_DELAY_NS = 1\n"
         "handle = driver.GuestDriver._run_machine\n"
-        "left = ['CommitDone', 'ClaimStored', 'RecordLoaded', 'GuestStarted']\n"
+        "left = ['CommitDone', 'RecordStored', 'RecordLoaded', 'GuestStarted']\n"
         "def failing(self, event):\n"
         "    if type(event).__name__ in left[:1]:\n"
         "        raise KeyError(left.pop(0))\n"
@@ -219,7 +219,7 @@ def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cl
     engine.kill()
     guest.kill()
     beta.claim(2)
-    recovered("ClaimStored", "claimed")
+    recovered("RecordStored", "claimed")
     with pytest.raises(DaemonError, match="may be the only copy"):
         beta.promote(cluster.compare_and_swap(beta, None, Cause.FAILOVER))
     recovered("GuestStarted", "active")

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.daemon.status import unsafe_settings
+from checkpointd.daemon.status import ReplicaStatus, unsafe_settings
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
@@ -443,7 +443,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair)
     engine.committed()
     guest.kill()
     secondary.drop_control_messages()
-    alarm = str(secondary.expire(guest, "failed").alarm)
+    alarm = str(_fail_to_fence(secondary, guest).alarm)
     assert "--fence-command" in alarm
     assert "The primary is not fenced" in alarm
     secondary.service.stop()
@@ -462,7 +462,7 @@ def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair)
     engine.committed()
     guest.kill()
     secondary.drop_control_messages()
-    secondary.expire(guest, "failed")  # there is no fence
+    _fail_to_fence(secondary, guest)  # there is no fence
     secondary.service.stop()
     secondary.service.evict(guest.info.uuid, "discarded", replica=True)
     secondary.thread.join()
@@ -483,3 +483,9 @@ def test_daemon_crash_writes_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatc
         report = (pair.directory / "state" / f"failure-{role}.txt").read_text()
         for part in ("ZeroDivisionError: planted", f"last events of {guest.info.name}", event, "Current thread"):
             assert part in report, part
+
+
+def _fail_to_fence(secondary: Secondary, guest: Guest) -> ReplicaStatus:
+    secondary.expire(guest, "peer-lost")
+    until(lambda: getattr(secondary.wait(guest, "peer-lost").reason, "code", "") == "fence-failed", "the failed fence")
+    return secondary.wait(guest, "peer-lost")

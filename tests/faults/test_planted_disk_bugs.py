@@ -169,11 +169,11 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     engine.gate.hold(lambda header: in_resync())
     until(in_resync, "the resync")
     guest.kill()
-    # A failed failover is retried, so a poll of the current state could miss it.
+    machine = secondary.driver(guest).machine
     secondary.clock.expire(
-        lambda: {"failed", "active"} & {*secondary.states} or _has_no_replica(secondary, guest), "a decision"
+        lambda: machine.failure or "active" in secondary.states or _has_no_replica(secondary, guest), "a decision"
     )
-    found = secondary.alarm(guest) if "failed" in secondary.states else ""
+    found = secondary.alarm(guest) if machine.failure else ""
     assert secondary.state(guest) != "active"
     secondary.stop_without_waiting()
     assert_detected(found, planted)

@@ -62,7 +62,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.secondary.disk.quiesce.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of `disk quiesce`
     "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS": _DAY_NS,
-    "checkpointd.secondary.machine.peer_state.MAX_UNREACHABLE_NS": _DAY_NS,
+    "checkpointd.ha.standby.old_guest.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.service.STUCK_NS": _DAY_NS,
     "checkpointd.wire.mirror_client.WINDOW_TIMEOUT_NS": ON_REQUEST_NS,
     "checkpointd.wire.session.REPLY_TIMEOUT_NS": _DAY_NS,

@@ -67,7 +67,7 @@ def test_newly_attached_engine_is_not_treated_as_stuck(pair: Pair, tmp_path: Pat
     engine.stop()
     secondary.drop_control_messages()
     with closing(EmbeddedHypervisor("primary", tmp_path / "run").attach(guest.info.domid)):
-        secondary.expire(guest, "engine-lost", "fencing", "active")
+        secondary.expire(guest, "engine-lost", "claiming", "active")
         assert secondary.state(guest) == "engine-lost"
 
 

@@ -115,7 +115,7 @@ def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) ->
     lab.secondary.fence.result = FenceResult(False, "it does not answer; pull its plug")
     engine = lab.engine().protect()
     engine.close()
-    domain = lab.secondary.expire(SecondaryState.FAILED)
+    domain = lab.secondary.expire_lost("fence-failed")
     assert "pull its plug" in problem_text(domain["reason"])
     assert lab.secondary.service.not_ready()
     back = lab.engine(resume=True)
@@ -130,7 +130,7 @@ def test_lost_primary_stays_unreachable_after_a_late_tick(lab: SecondaryLab) -> 
     """Otherwise `failover --force` would be refused, and a stopping secondary would exit with the only copy."""
     lab.secondary.fence.result = FenceResult(False, "no reply")
     lab.engine().protect().close()
-    lab.secondary.expire(SecondaryState.FAILED)
+    lab.secondary.expire_lost("fence-failed")
     service, found = lab.secondary.service, queue.SimpleQueue[tuple[bool, bool]]()
     (driver,) = service._guests.drivers.values()
 
@@ -197,7 +197,7 @@ def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pyte
         lab.engine(session=8)
         until(lambda: lab.secondary.service._guests.drivers[INFO.uuid].machine.deferred, "the new engine's Hello")
         proceed.set()
-        until(lambda: lab.secondary.domain()["state"] != SecondaryState.FENCING, "the end of the fence")
+        until(lambda: not lab.secondary.service._guests.drivers[INFO.uuid].machine.held, "the end of the fence")
     assert "fence" not in lab.secondary.fence.calls
 
 
@@ -260,7 +260,7 @@ def test_missing_fence_is_reported_at_session_start(lab: SecondaryLab) -> None:
     assert "No fence is configured for 127.0.0.1. Add a [[fence]] table" in problem_text(domain["fence_problem"])
     assert problem_text(domain["fence_problem"]) in problem_text(domain["alarm"])
     engine.close()
-    assert "--fence-command" in problem_text(lab.secondary.expire(SecondaryState.FAILED)["reason"])
+    assert "--fence-command" in problem_text(lab.secondary.expire_lost("fence-failed")["reason"])
     lab.engine(resume=True).wait(m.HelloAck)  # otherwise the secondary would not exit: it may have the only copy
 
 
@@ -269,8 +269,8 @@ def test_repeated_fence_failure_is_logged_once(lab: SecondaryLab, caplog: pytest
     lab.secondary.fence.result = FenceResult(False, "it does not answer")
     lab.engine().protect().close()
     lab.secondary.expire_until(lambda: lab.secondary.fence.calls.count("fence") >= 3, "two more tries")
-    assert sum("fencing -> failed" in text for text in caplog.messages) == 1
-    assert sum("failed -> fencing" in text for text in caplog.messages) == 0
+    probing, fencing, failed = [text for text in caplog.messages if "peer-lost: " in text]
+    assert ("standby -> " in probing, "has exited" in fencing, "it does not answer" in failed) == (True, True, True)
     lab.secondary.fence.result = FenceResult(True, "it is off")
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
@@ -461,7 +461,7 @@ def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, LOST, m.EngineLostAck)
         keep_reporting(lab, supervisor)
-    assert "may have run there for" in problem_text(lab.secondary.expire(SecondaryState.FAILED)["reason"])
+    assert "may have run there for" in problem_text(lab.secondary.expire_lost("replica-stale")["reason"])
     until(lambda: lab.secondary.domain()["can_force"], "that an override is accepted")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
@@ -476,7 +476,7 @@ def test_suspect_replica_is_reported_and_waits_for_override(
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
-    lab.secondary.expire(SecondaryState.FAILED)
+    lab.secondary.expire_lost("fence-failed")
     machine = lab.secondary.service._guests.drivers[INFO.uuid].machine
     lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the planted bug
     until(lambda: machine.suspect, "the violation")
@@ -492,11 +492,11 @@ def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypa
     monkeypatch.delenv("CHECKPOINTD_STRICT")
     lab.secondary.fence.result = FenceResult(False, "no power")
     lab.engine().protect().close()
-    lab.secondary.expire(SecondaryState.FAILED)
+    lab.secondary.expire_lost("fence-failed")
     service = lab.secondary.service
 
     def confirm_and_err() -> None:
-        service._execute(ForceFailover(INFO.uuid, lab.secondary.clock()))
+        service._execute(ForceFailover(INFO.uuid))
         service._guests.drivers[INFO.uuid].machine.pending.append(9)
 
     service._server.post(confirm_and_err)

@@ -167,7 +167,7 @@ def test_kept_replica_counts_against_the_memory_of_the_host(guest: Guest) -> Non
 
 def test_error_with_hung_job_releases_primary_at_once(guest: Guest) -> None:
     storage = threading.Event()
-    guest.driver._disk_jobs._thread.submit(storage.wait, 10 * LIMIT_S)
+    guest.driver._jobs.disks._thread.submit(storage.wait, 10 * LIMIT_S)
     guest.plant("tick")
     try:
         guest.engine.wait(m.Refused)
@@ -176,7 +176,9 @@ def test_error_with_hung_job_releases_primary_at_once(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("executed", [False, True])
-@pytest.mark.parametrize("step", [ev.ProbePeer, ev.FencePeer, ev.StoreTerm, ev.StartGuest, ev.ClearFailoverRecord])
+@pytest.mark.parametrize(
+    "step", [ev.ProbePeer, ev.FencePeer, ev.StoreClaim, ev.AdoptRecord, ev.StartGuest, ev.ClearFailoverRecord]
+)
 def test_error_at_each_step_of_failover_starts_the_last_epoch_once(
     guest: Guest, monkeypatch: pytest.MonkeyPatch, step: type, executed: bool
 ) -> None:
@@ -214,8 +216,8 @@ def test_jobs_behind_a_failed_job_are_skipped(guest: Guest) -> None:
     ran: list[bool] = []
 
     def submit() -> None:
-        guest.driver._replica_jobs.submit(bug)
-        guest.driver._replica_jobs.submit(ran.append, True)
+        guest.driver._jobs.replica.submit(bug)
+        guest.driver._jobs.replica.submit(ran.append, True)
 
     guest.service._server.post(submit)
     guest.end_quarantine()
@@ -252,7 +254,7 @@ def test_kept_replica_is_not_evicted_and_is_replaced_when_its_primary_returns(gu
     assert guest.protect(8, 2).wait(m.HelloAck).replica_epoch is None
 
 
-@pytest.mark.parametrize("step", [ev.StoreTerm, ev.StartGuest, ev.ClearFailoverRecord])
+@pytest.mark.parametrize("step", [ev.StoreClaim, ev.AdoptRecord, ev.StartGuest, ev.ClearFailoverRecord])
 def test_fenced_primary_gets_no_reply_that_releases_its_output(
     guest: Guest, monkeypatch: pytest.MonkeyPatch, step: type
 ) -> None:
@@ -281,7 +283,7 @@ def test_error_in_switchover_leaves_the_guest_on_one_host(
         return next((each for each in outcomes if each is not m.HandoverOutcome.PENDING), None)
 
     recover_quickly(monkeypatch)
-    fail_at_instruction(monkeypatch, ev.StartGuest if stored else ev.StoreTerm, executed=False)
+    fail_at_instruction(monkeypatch, ev.StartGuest if stored else ev.StoreClaim, executed=False)
     until(outcome, "the outcome")
     expected = m.HandoverOutcome.RUNNING if stored else m.HandoverOutcome.DECLINED
     assert (outcome(), len(guest.secondary.hypervisor.started)) == (expected, stored)

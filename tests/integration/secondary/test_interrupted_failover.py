@@ -180,7 +180,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
         assert secondary.service.status().domains == (), "it is over"
 
 
-@pytest.mark.parametrize("point", ["secondary.after-term", "secondary.before-start"])
+@pytest.mark.parametrize("point", ["secondary.after-claim", "secondary.after-term", "secondary.before-start"])
 def test_crash_with_uncertain_epoch_is_reported_and_guest_does_not_run(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
     with scene.restarted() as secondary:

@@ -237,7 +237,7 @@ def test_failover_after_output_ack_promotes_vm_with_its_writes_despite_failed_st
     assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
 
 
-@pytest.mark.parametrize("step", [ev.ProbePeer, ev.StoreTerm, ev.StartGuest])
+@pytest.mark.parametrize("step", [ev.ProbePeer, ev.StoreClaim, ev.AdoptRecord, ev.StartGuest])
 @pytest.mark.parametrize("executed", [False, True])
 def test_internal_error_after_output_ack_still_promotes_vm_with_its_writes(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, step: type, executed: bool
@@ -347,7 +347,8 @@ def test_forced_failover_after_vm_has_ended_boots_guest_with_its_writes(
 ) -> None:
     monkeypatch.setattr(pair.secondary.fence, "fence", lambda _: FenceResult(False, "no reply"))
     pair.ack_output()
-    pair.fail_over(SecondaryState.FAILED)
+    pair.fail_over(SecondaryState.PEER_LOST)
+    pair.secondary.expire_lost("fence-failed")
     pair.vm.crash()
     until(lambda: pair.secondary.domain()["copy_to_promote"] == "disks", "the end of the VM")
     failpoints.arm("disk.merge-committed=fail")

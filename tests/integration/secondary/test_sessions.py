@@ -110,7 +110,7 @@ def test_hello_ack_part_being_admitted_reports_image(lab: SecondaryLab) -> None:
     engine.wait(m.HelloAck)
     proceed = threading.Event()
     driver = lab.secondary.service._guests.drivers[INFO.uuid]
-    driver._replica_jobs._thread.submit(proceed.wait, LIMIT_S)
+    driver._jobs.replica._thread.submit(proceed.wait, LIMIT_S)
     engine.send(engine.frames(1, {1: 5}, final=False))
     until(lambda: driver._receiver.assembler and driver._receiver.assembler.current == (1, 0), "the part")
     until(lambda: driver._receiver.has_pages, "its end")
@@ -331,7 +331,7 @@ def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, m
     engine.close()
     proceed.set()
     handled = threading.Event()
-    lab.secondary.service._guests.drivers[INFO.uuid]._replica_jobs.submit(
+    lab.secondary.service._guests.drivers[INFO.uuid]._jobs.replica.submit(
         lab.secondary.service._server.post, handled.set
     )
     assert handled.wait(LIMIT_S), "the part must be rejected before the heartbeat timeout"
@@ -438,7 +438,7 @@ def test_restarted_secondary_acks_nothing_of_old_session(lab: SecondaryLab) -> N
     assert not any(isinstance(got, m.Ack) for got in back.got)
     back.close()
     lab.secondary.outlast_timeout()
-    assert lab.secondary.domain()["state"] != SecondaryState.PROBING
+    assert lab.secondary.domain()["state"] != SecondaryState.PEER_LOST
     assert lab.secondary.fence.calls == []
 
 

@@ -137,7 +137,7 @@ def test_volume_replaced_after_fence_starts_only_once_it_is_back(
     lab: SecondaryLab, volume: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(monitor.VolumeMonitor, "tick", lambda *_: None)
-    monkeypatch.setattr(monitor.VolumeMonitor, "before_fence", lambda _: None)
+    monkeypatch.setattr(monitor.VolumeMonitor, "before_failover", lambda _: None)
     engine = protect(lab)
     original = volume.rename(f"{volume}.original")
     shutil.copy(original, volume)

@@ -46,7 +46,7 @@ def hanging(lab: SecondaryLab, *job_queues: str) -> Iterator[None]:
     """Block these threads of the guest INFO."""
     resume = threading.Event()
     for name in job_queues:
-        getattr(lab.secondary.service._guests.drivers[INFO.uuid], name)._thread.submit(resume.wait, 10 * LIMIT_S)
+        getattr(lab.secondary.service._guests.drivers[INFO.uuid]._jobs, name)._thread.submit(resume.wait, 10 * LIMIT_S)
     try:
         yield
     finally:
@@ -89,7 +89,7 @@ def test_record_and_machine_have_one_thread_each(
 
 def test_hung_record_thread_delays_neither_epochs_nor_another_failover(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
-    with hanging(lab, "_record_jobs"):
+    with hanging(lab, "record"):
         lab.engine(17, info=OTHER).protect().close()
         lab.secondary.expire(SecondaryState.ACTIVE, OTHER)
         engine.protect(2)
@@ -97,6 +97,6 @@ def test_hung_record_thread_delays_neither_epochs_nor_another_failover(lab: Seco
 
 def test_hung_fence_and_storage_delay_no_write_of_the_record(lab: SecondaryLab) -> None:
     lab.engine().protect()
-    with hanging(lab, "_fencer_jobs", "_replica_jobs", "_disk_jobs"):
+    with hanging(lab, "fencer", "replica", "disks"):
         lab.engine(8, term=2, first_epoch=2)
         until(lambda: lab.secondary.records.load(INFO.uuid).term == 2, "the new term")

@@ -1,4 +1,4 @@
-"""A secondary VM for the models of the secondary's state machines. It drives the real SecondaryVmMachine.
+"""A secondary VM for the models of the secondary's state machine. It drives the real SecondaryVmMachine.
 
 The invariant: whatever is promoted has produced all output that could have been released, unless an operator has
 accepted the loss.
@@ -86,7 +86,7 @@ class VmModel:
             self._handle(colo.VmFailed("it has crashed", ended=True))
             self.loss_reported = self.exposed and not self.disks
 
-    def flush(self, step: ev.StoreTerm | ev.StoreClaim) -> bool:
+    def flush(self, step: ev.StoreClaim) -> bool:
         """Execute the disk flush of `step`. Return False if that has found the VM ended."""
         if not step.secondary_vm or self.merged:
             return True
@@ -126,7 +126,7 @@ class VmModel:
                 self.exposed = True
             case ev.FencePeer():
                 assert not self.loss_reported, "stopped the only guest that has the released output"
-            case ev.StoreTerm(secondary_vm=True) | ev.StoreClaim(secondary_vm=True):
+            case ev.StoreClaim(secondary_vm=True):
                 assert self.exposed
             case ev.StoreClaim():
                 assert not self.exposed or self.loss_accepted, "claimed with a checkpoint older than released output"

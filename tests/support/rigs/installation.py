@@ -32,7 +32,7 @@ INTERVAL = "20ms"  # many epochs per second, so that the n-th hit of a failpoint
 CLIENTS = 3
 QUIET = 0.6  # s in which no client may get a reply; a failover takes less on an idle machine
 GRACE = 60.0  # s for killed or orphaned processes to exit
-FAILOVER_STATES = ("fencing", "promoting", "active")  # the secondary's states during and after a failover
+FAILOVER_STATES = ("claiming", "promoting", "active")  # the secondary's states during and after a failover
 
 
 @dataclass(frozen=True, slots=True)

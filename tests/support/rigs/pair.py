@@ -366,7 +366,7 @@ class Secondary:
             return snapshot, GuestContext.parse(replica.context).step
 
         # On the replica's thread, and therefore between two commits.
-        snapshot, step = driver._replica_jobs._thread.submit(copy).result(LIMIT)
+        snapshot, step = driver._jobs.replica._thread.submit(copy).result(LIMIT)
         try:
             return snapshot.against(guest.logs[:1], step, volume)
         finally:

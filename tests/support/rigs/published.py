@@ -61,10 +61,10 @@ class SecondaryObserver:
             jobs._thread
             for driver in drivers
             for jobs in (
-                driver._replica_jobs,
-                driver._fencer_jobs,
-                driver._record_jobs,
-                driver._disk_jobs,
+                driver._jobs.replica,
+                driver._jobs.fencer,
+                driver._jobs.record,
+                driver._jobs.disks,
                 driver._colo._jobs,
             )
         ]

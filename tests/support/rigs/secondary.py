@@ -214,6 +214,11 @@ class SecondaryRig:
         self.expire_until(lambda: self.domain(info)["state"] == state or self.failures, f"state {state}")
         return self.wait_state(state, info)
 
+    def expire_lost(self, code: str) -> dict[str, Any]:
+        """Like expire(), until the guest INFO stays in `peer-lost` for the reason with this code."""
+        self.expire_until(lambda: (self.domain().get("reason") or {}).get("code") == code or self.failures, code)
+        return self.wait_state(SecondaryState.PEER_LOST)
+
     def expire_until(self, condition: Callable[[], object], description: str) -> None:
         """Expire the heartbeat timeout of each closed engine, and wait for the condition."""
 

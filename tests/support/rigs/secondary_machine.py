@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.pair import PairArbiter
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 
@@ -19,6 +21,10 @@ ENGINE_GONE = HostProbe(True, False, "no engine is attached")
 STUCK = HostProbe(True, True, "an engine is attached")
 FENCED = FenceResult(True, "it has exited")
 NOT_FENCED = FenceResult(False, "it does not answer")
+OVERRIDE = ev.OverrideRequested()
+CLAIM = ev.StoreClaim(1, 1, 2, proof=FENCED.detail)
+
+Step = ev.SecondaryEvent | Callable[[SecondaryMachine], list[ev.Instruction]]
 
 
 def machine(record: Ownership | None = None) -> SecondaryMachine:
@@ -30,15 +36,46 @@ def hello(session: int = 1, term: int = 1, **extra: Any) -> ev.HelloReceived:
     return ev.HelloReceived(session, term, **fields)
 
 
-def feed(secondary: SecondaryMachine, *events: ev.SecondaryEvent) -> list[ev.Instruction]:
+def feed(secondary: SecondaryMachine, *steps: Step) -> list[ev.Instruction]:
     """Handle the events, and return the last one's instructions. A HELLO's term is stored automatically."""
     out: list[ev.Instruction] = []
-    for event in events:
-        out = secondary.handle(event)
-        for step in out:
-            if isinstance(step, ev.StoreTerm) and step.copy is Copy.STALE:
-                out = [*out, *secondary.handle(ev.TermStored(step.term, step.copy))]
+    for step in steps:
+        out = step(secondary) if callable(step) else secondary.handle(step)
+        if of_kind(ev.AdoptTerm, out):
+            out = [*out, *store(secondary)]
     return out
+
+
+def store(secondary: SecondaryMachine) -> list[ev.Instruction]:
+    """Complete the write of the record that is in progress."""
+    assert secondary.writing is not None
+    return secondary.handle(ev.RecordStored(secondary.writing, secondary.writing.apply(secondary.record, "boot")))
+
+
+def fail_write(secondary: SecondaryMachine) -> list[ev.Instruction]:
+    """Fail that write, at time 0."""
+    assert secondary.writing is not None
+    return secondary.handle(ev.RecordFailed(secondary.writing, "disk full", 0, secondary.record))
+
+
+def win_claim(secondary: SecondaryMachine) -> list[ev.Instruction]:
+    """Store a pair's claim, and then the next record."""
+    assert [type(step) for step in store(secondary)] == [ev.AdoptRecord]
+    return store(secondary)
+
+
+def pair(secondary: SecondaryMachine) -> PairArbiter:
+    assert isinstance(secondary.arbiter, PairArbiter)
+    return secondary.arbiter
+
+
+def ahead_ns(secondary: SecondaryMachine) -> int:
+    return pair(secondary).old_guest.ahead_ns(secondary.report)
+
+
+def lost_because(secondary: SecondaryMachine) -> str | None:
+    """Return the code of the reason for `peer-lost`; None in any other state."""
+    return reason_code(secondary) if secondary.state is SecondaryState.PEER_LOST else None
 
 
 def state(secondary: SecondaryMachine) -> SecondaryState:
@@ -79,20 +116,34 @@ def timeout(now: int = 0) -> ev.Tick:
 def fencing() -> SecondaryMachine:
     secondary = in_standby()
     feed(secondary, timeout(), ev.ProbeDone(1, DEAD, 0))
-    assert state(secondary) is SecondaryState.FENCING
+    assert secondary.held
+    return secondary
+
+
+def claiming() -> SecondaryMachine:
+    secondary = fencing()
+    feed(secondary, ev.FenceDone(2, FENCED, 0))
+    assert state(secondary) is SecondaryState.CLAIMING
+    return secondary
+
+
+def claimed() -> SecondaryMachine:
+    secondary = claiming()
+    store(secondary)
+    assert state(secondary) is SecondaryState.CLAIMED
     return secondary
 
 
 def promoting() -> SecondaryMachine:
-    secondary = fencing()
-    feed(secondary, ev.FenceDone(2, FENCED, 0))
+    secondary = claimed()
+    store(secondary)
     assert state(secondary) is SecondaryState.PROMOTING
     return secondary
 
 
 def active() -> SecondaryMachine:
     secondary = promoting()
-    feed(secondary, ev.TermStored(2, Copy.CURRENT), ev.GuestStarted(7))
+    feed(secondary, ev.GuestStarted(7))
     assert state(secondary) is SecondaryState.ACTIVE
     return secondary
 

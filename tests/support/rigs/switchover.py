@@ -110,8 +110,8 @@ PRIMARY_POINTS = (
     *("primary.after-handover", "primary.before-destroy", "primary.after-destroy"),
 )
 SECONDARY_POINTS = (
-    *("secondary.handover", "secondary.before-handover-term", "secondary.after-term", "secondary.before-start"),
-    *("secondary.after-start", "secondary.before-handover-reply"),
+    *("secondary.handover", "secondary.before-claim", "secondary.after-claim", "secondary.after-term"),
+    *("secondary.before-start", "secondary.after-start", "secondary.before-handover-reply"),
 )
 # Reached only if the guest cannot be started on the target.
 RELINQUISH_POINTS = ("secondary.before-relinquish", "secondary.after-relinquish", "primary.after-unpause")

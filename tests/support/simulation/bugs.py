@@ -11,15 +11,14 @@ from checkpointd.cluster.machine import actions, reconciler
 from checkpointd.cluster.reports import DomainState
 from checkpointd.ha import start_rules
 from checkpointd.ha.fencing.base import FenceResult
-from checkpointd.ha.ownership import Copy, Ownership
-from checkpointd.ha.term import TermRecord
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.cluster import ClusterArbiter
+from checkpointd.ha.standby.pair import PairArbiter
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
-from checkpointd.secondary.guest.fencer import Fencer
-from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine
+from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.cluster import ClusterMachine, admits
-from tests.support.simulation import cluster
+from tests.support.simulation import secondary
 from tests.support.simulation.cluster import ClusterHost
 from tests.support.simulation.etcd import Etcd
 from tests.support.simulation.host import UNREACHABLE
@@ -30,8 +29,12 @@ Step = reconciler._GuestStep
 
 def promote_before_the_fence_is_confirmed(patch: pytest.MonkeyPatch) -> None:
     """An attempt that fails or times out counts as a success."""
-    original, success = SecondaryMachine._on_fence_done, FenceResult(True, "assumed")
-    patch.setattr(SecondaryMachine, "_on_fence_done", lambda self, done: original(self, replace(done, result=success)))
+    original, success = PairArbiter._on_fence_done, FenceResult(True, "assumed")
+    patch.setattr(
+        PairArbiter,
+        "_on_fence_done",
+        lambda self, done, standby: original(self, replace(done, result=success), standby),
+    )
 
 
 def release_output_when_the_secondary_times_out(patch: pytest.MonkeyPatch) -> None:
@@ -52,25 +55,23 @@ def release_output_before_the_ack(patch: pytest.MonkeyPatch) -> None:
 
 
 def omit_the_term_of_a_failover(patch: pytest.MonkeyPatch) -> None:
-    """The record gets the new owner, but keeps the old term."""
-    original = Ownership.adopted
+    """The stored record gets the new owner, but keeps the old term."""
+    original = Secondary.store
 
-    def adopted(self: Ownership, record: TermRecord) -> Ownership:
-        new = original(self, record)
-        return replace(new, term=self.term) if self.has_claim else new
+    def store(self: Secondary, write: ev.RecordWrite) -> ev.RecordStored | ev.RecordFailed:
+        if not isinstance(write, ev.AdoptRecord) or self.host.store.condition != "works":
+            return original(self, write)
+        new = write.apply(self.host.record, "")
+        self.host.update(lambda old: replace(new, term=old.term))
+        return ev.RecordStored(write, new)
 
-    patch.setattr(Ownership, "adopted", adopted)
+    patch.setattr(Secondary, "store", store)
 
 
 def omit_the_term_of_a_session(patch: pytest.MonkeyPatch) -> None:
     """The secondary adopts a primary's later term only in memory."""
-    original = Fencer.store_term
-
-    def store_term(self: Fencer, step: ev.StoreTerm) -> ev.TermStored | ev.TermFailed:
-        skipped = step.copy is Copy.STALE and step.term > 1
-        return ev.TermStored(step.term, step.copy) if skipped else original(self, step)
-
-    patch.setattr(Fencer, "store_term", store_term)
+    original = ev.AdoptTerm.apply
+    patch.setattr(ev.AdoptTerm, "apply", lambda self, old, boot: old if self.term > 1 else original(self, old, boot))
 
 
 def take_the_guest_back_without_a_reply(patch: pytest.MonkeyPatch) -> None:
@@ -91,14 +92,18 @@ def boot_without_querying_the_peer(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_claim_at_restart(patch: pytest.MonkeyPatch) -> None:
-    def machine(policy: FailoverPolicy, record: Ownership) -> ClusterMachine:
-        return ClusterMachine(policy, without_claim(record))
+    admits, mutes = ClusterArbiter.admits, ClusterArbiter.mutes
 
     def without_claim(record: Ownership) -> Ownership:
         return replace(record, intent=0)
 
-    patch.setattr(cluster, "ClusterMachine", machine)
-    patch.setattr(cluster, "admits", lambda record, key, term: admits(without_claim(record), key, term))
+    patch.setattr(secondary, "SecondaryMachine", lambda policy, record: SecondaryMachine(policy, without_claim(record)))
+    patch.setattr(ClusterArbiter, "mutes", lambda self, record: mutes(self, without_claim(record)))
+    patch.setattr(
+        ClusterArbiter,
+        "admits",
+        staticmethod(lambda record, sender, **more: admits(without_claim(record), sender, **more)),
+    )
 
 
 def boot_after_a_read(patch: pytest.MonkeyPatch) -> None:

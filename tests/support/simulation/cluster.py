@@ -21,19 +21,14 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, GuestSpec
 from checkpointd.ha import permits, start_rules
-from checkpointd.ha.ownership import Copy, Lineage, Ownership, PeerAddress
+from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
-from checkpointd.secondary.guest.fencer import store_claim
-from checkpointd.secondary.machine import ClusterMachine
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.cluster import admits
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
-from checkpointd.wire import messages as m
-from checkpointd.wire.server import Peer
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.agent import TIMEOUT, Agent
 from tests.support.simulation.etcd import Etcd
@@ -294,16 +289,9 @@ class ClusterHost(Host):
 
 
 class ClusterSecondary(secondary.Secondary):
-    """Adds the claim, and the agent's commands."""
+    """Adds the agent's commands."""
 
     host: ClusterHost
-
-    def __init__(self, host: ClusterHost) -> None:
-        # The product creates the machine with the first record. One that has no role in term 0 is equally idle.
-        record = host.record
-        if record.arbiter is ArbiterKind.PAIR:
-            record = replace(record, arbiter=ArbiterKind.CLUSTER, standby=None)
-        super().__init__(host, ClusterMachine(secondary.POLICY, record))
 
     def report(self) -> ReplicaReport | None:
         if self.is_frozen:
@@ -329,25 +317,3 @@ class ClusterSecondary(secondary.Secondary):
     def _command_late(self, action: SecondaryCommand) -> None:
         with suppress(OwnershipError, StateError):
             self.command(action)
-
-    def objection(self, key: str, source: Lineage, arbiter: ArbiterKind, term: int) -> Problem | None:
-        self.handle(ev.RecordLoaded(self.host.record))
-        refusal = super().objection(key, source, arbiter, term)
-        if refusal is None and admits(self.host.record, key, term):
-            self.handle(ev.BootPermitted(term))
-        return refusal
-
-    def on_hello(self, peer: Peer, hello: m.Hello) -> None:
-        self.handle(ev.RecordLoaded(self.host.record))
-        if admits(self.host.record, peer.key.decode(), hello.term) and not self.machine.muted:
-            super().on_hello(peer, hello)
-
-    def execute(self, step: ev.Instruction) -> None:
-        if isinstance(step, ev.StoreClaim):
-            self.after_sync(lambda: self._store_claim(step))
-        else:
-            super().execute(step)
-
-    def _store_claim(self, step: ev.StoreClaim) -> ev.SecondaryEvent:
-        problem = store_claim(self.host.store, UUID, step)
-        return ev.ClaimFailed(step.term, str(problem), self.loop.now) if problem else ev.ClaimStored(step.term)

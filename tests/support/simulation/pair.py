@@ -6,10 +6,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from types import SimpleNamespace
-from typing import Any, cast
+from functools import partial
 
-from checkpointd.ha.fencing.base import FenceResult, NoFence
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership, PeerAddress
@@ -21,11 +20,8 @@ from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_fr
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.util.clock import Clock
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.frames import Header, Kind
-from checkpointd.wire.server import Peer, ReplicationServer
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.event_loop import SECOND, Thread
 from tests.support.simulation.fence import SWITCHING, PowerSwitch
@@ -91,7 +87,7 @@ class Pair(World):
         for host in self.hosts:
             other = host.other
             if not host.powered:
-                if not (other.secondary and other.secondary.machine.awaits_fence):  # let it confirm the power-off
+                if not (other.secondary and other.secondary.awaits_fence):  # let it confirm the power-off
                     self._do(f"power-on {host}")
             elif host.domain is None:
                 if host.secondary and host.secondary.needs_override and not other.domain:
@@ -176,7 +172,7 @@ class PairHost(Host):
     def force_failover(self) -> None:
         """Run `failover --force` for a replica of memory, if its assertion is true."""
         if self.secondary and self.secondary.machine.can_force and not self.other.domain:
-            self.secondary.fencer.forced_ns = self.world.now
+            self.secondary.call(partial(self.secondary.handle, ev.OverrideRequested()))
 
 
 class PairEngine(primary.Engine):
@@ -221,84 +217,51 @@ class PairEngine(primary.Engine):
 
 
 class PairSecondary(secondary.Secondary):
-    """Adds the fence, terms, and the reply to a handover."""
+    """Adds the fence."""
 
     host: PairHost
 
     def __init__(self, host: PairHost) -> None:
-        super().__init__(host, SecondaryMachine(secondary.POLICY, host.record, host.record.failover))
-        clock = Clock(lambda: self.loop.now)
-        # It probes, and stores terms. Its fence() would block, so _fence() takes that method's place.
-        self.fencer = Fencer(UUID, self.failover_log, lambda *_: NoFence(), 0, clock)
-        absent: Any = SimpleNamespace(purge=lambda uuid: None)  # only relinquish() is used, which needs nothing else
-        self._worker = ReplicaWorker(
-            absent, absent, self.failover_log, UUID, absent, absent, replica_dir=None, exporter=None, clock=clock
-        )
-        self._switchover = SwitchoverResponder(self.machine, cast("ReplicationServer", self))
+        super().__init__(host)
+        self._fencer_thread = Thread(self)
+        self._fence_cancelled = False
+
+    @property
+    def awaits_fence(self) -> bool:
+        return self.machine.state is SecondaryState.PEER_LOST and self.machine.can_force
 
     @property
     def needs_override(self) -> bool:
-        stale = self.machine.can_force and self.machine.failover.override_reason is not None
-        return stale and not self.fencer._is_forced(self._contact_ns())
-
-    def on_handover(self, peer: Peer, session: int, term: int, epoch: int) -> None:
-        super().on_handover(peer, session, term, epoch)
-        if not self._switchover.on_handover(peer, Header(Kind.HANDOVER, session, term, epoch)):
-            reply = reply_from_record(self.host.store, self.host.record, term, guest_here=self.host.domain is not None)
-            self.send(peer, reply, session=session, term=term)
-
-    def on_state_change(self) -> None:
-        super().on_state_change()
-        self._switchover.report()
+        stale = self.machine.reason is not None and self.machine.reason.code == "replica-stale"
+        return stale and self.machine.can_force and not self.machine.overridden
 
     def execute(self, step: ev.Instruction) -> None:
         match step:
             case ev.ProbePeer(attempt):
-                self.fencer_thread.submit(lambda: self.post(self.fencer.probe(attempt, self._contact_ns())))
-            case ev.FencePeer() | ev.RequireOverride():
-                self._fence(step)
-            case ev.StoreTerm(copy=Copy.CURRENT):
-                self.after_sync(lambda: self.fencer.store_term(step))
-            case ev.StoreTerm():
-                self.fencer_thread.submit(lambda: self.post(self.fencer.store_term(step)))
-            case ev.Relinquish(term, epoch):
-                self.replica_thread.submit(lambda: self.post(self._worker.relinquish(term, epoch)))
+                view = HostProbe(None, None, "a power switch cannot probe")
+                self._fencer_thread.submit(lambda: self.post(ev.ProbeDone(attempt, view, self.loop.now)))
+            case ev.FencePeer(attempt):
+                self._fence_cancelled = False
+                job = partial(self._fence, attempt, self.machine.term + 1, self.machine.committed or 0)
+                self.record_thread.submit(lambda: self._fencer_thread.submit(job))  # its write follows earlier ones
+            case ev.CancelFence():
+                self._fence_cancelled = True
             case _:
                 super().execute(step)
 
-    def _contact_ns(self) -> int:
-        return self.detector.last_message_ns if self.detector else 0
-
-    def _fence(self, step: ev.FencePeer | ev.RequireOverride) -> None:
-        """As GuestDriver._fence() and Fencer.fence()."""
-        host, machine, contact_ns = self.host, self.machine, self._contact_ns()
-        unreachable, new_hello = machine.peer.unreachable_ns > 0, self.connections.watch_for_hello()
-        term, epoch = machine.term + 1, machine.session.replica_epoch or 0
+    def _fence(self, attempt: int, term: int, epoch: int) -> Iterator[float]:
+        """As Fencer.fence(), which would block."""
+        host = self.host
         failover = FailoverRecord(UUID, NAME, host.other.name, term, epoch, FailoverPhase.FENCING, host.boot_id)
-
-        def returned() -> bool:
-            return (unreachable and self._contact_ns() > contact_ns) or new_hello()
-
-        def done(result: FenceResult, **flags: bool) -> None:
-            self.post(ev.FenceDone(step.attempt, result, self.loop.now, **flags))
-
-        def job() -> Iterator[float]:
-            forced, stale = self.fencer._is_forced(contact_ns), isinstance(step, ev.RequireOverride)
-            if stale and not forced:
-                done(FenceResult(False, "no override"), no_override=True)
-                return
-            try:
-                self.failover_log.begin(failover)
-            except StateError as error:
-                done(FenceResult(False, str(error)))
-                return
-            if returned():
-                done(FenceResult(False, "reachable again"), cancelled=True)
-                return
-            host.world.oracles.overridden |= stale
-            result = FenceResult(True, "forced") if forced else (yield from host.other.switch.fence(host, returned))
-            if result.fenced:
-                self.failover_log.advance(UUID, FailoverPhase.FEEDING, proof=result.detail)
-            done(result)
-
-        self.fencer_thread.submit(job)
+        try:
+            self.failover_log.begin(failover)
+        except StateError as error:
+            self.post(ev.FenceDone(attempt, FenceResult(False, str(error)), self.loop.now))
+            return
+        if self._fence_cancelled:
+            self.post(ev.FenceDone(attempt, FenceResult(False, "reachable again"), self.loop.now, cancelled=True))
+            return
+        result = yield from host.other.switch.fence(host, lambda: self._fence_cancelled)
+        if result.fenced:
+            self.failover_log.advance(UUID, FailoverPhase.FEEDING, proof=result.detail)
+        self.post(ev.FenceDone(attempt, result, self.loop.now))

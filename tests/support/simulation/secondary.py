@@ -13,15 +13,20 @@ from checkpointd.ha import start_rules
 from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.standby.arbiter import Sender
+from checkpointd.ha.standby.problems import HANDOVER_WITHOUT_REPLICA
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.secondary.guest.engine_connections import Connections
-from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
+from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
+from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.failure_detector import FailureDetector
+from checkpointd.secondary.machine.states import arbiter_of
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
+from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.server import Peer, ReplicationServer
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
 from tests.support.simulation.host import NAME, UUID, Host
@@ -40,17 +45,19 @@ class Epoch(NamedTuple):
 
 
 class Secondary(Process):
-    """Replicates the guest, and starts it from the replica. pair.py and cluster.py add how a failover is decided."""
+    """Replicates the guest, and starts it from the replica. pair.py adds the fence, and cluster.py the agent."""
 
-    def __init__(self, host: Host, machine: SecondaryMachine) -> None:
+    def __init__(self, host: Host) -> None:
         super().__init__(host.world, "secondary", host.frozen)
-        self.host, self.machine = host, machine
+        self.host = host
+        self.machine = machine = SecondaryMachine(POLICY, host.record)
         self.clients: dict[bytes, Callable[[Peer, int, object], None]] = {}  # how to reply, by route
         self.acked: Data | None = None  # the last epoch that was acknowledged, until it is dropped or started
         self.connections = Connections(machine, cast("ReplicationServer", self))
+        self._switchover = SwitchoverResponder(machine, cast("ReplicationServer", self))
         self.failover_log = FailoverLog(host.store)
         self.detector: FailureDetector | None = None  # None before the first session
-        self.replica_thread, self.fencer_thread = Thread(self), Thread(self)
+        self.replica_thread, self.record_thread = Thread(self), Thread(self)
         self.has_volume_open = False  # exclusively, from the start of a session until the guest is started
         self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
         self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
@@ -67,11 +74,15 @@ class Secondary(Process):
 
     def objection(self, key: str, source: Lineage, arbiter: ArbiterKind, term: int) -> Problem | None:
         """Reply to the start gate of the host with this key."""
+        self.handle(ev.RecordLoaded(self.host.record))
         host, replica = self.host, self.machine.has_replica or self.machine.state is SecondaryState.PROMOTING
         disks = compare(host.record, [host.probe], source, {})
-        return start_rules.objection(
+        refusal = start_rules.objection(
             host.record, disks, running=host.domain is not None, replica=replica, arbiter=arbiter, term=term
         )
+        if refusal is None:
+            self.handle(ev.BootPermitted(Sender(arbiter, key, term)))
+        return refusal
 
     def send(self, peer: Peer, message: object, *, session: int, term: int) -> None:
         """The part of ReplicationServer that the product's classes use here."""
@@ -91,7 +102,10 @@ class Secondary(Process):
             self.handle(ev.PartComplete(session, message.number, 0, final=True))
 
     def on_hello(self, peer: Peer, hello: m.Hello) -> None:
-        machine = self.machine
+        machine, record = self.machine, self.host.record
+        self.handle(ev.RecordLoaded(record))
+        if machine.muted or not arbiter_of(record).admits(record, Sender(hello.arbiter, peer.key.decode(), hello.term)):
+            return
         if self.detector and hello.session == machine.session.number:
             self.detector.on_message(self.loop.now)
         here = self.host.domain is not None and (machine.is_idle or machine.failed_over)
@@ -99,6 +113,10 @@ class Secondary(Process):
 
     def on_handover(self, peer: Peer, session: int, term: int, epoch: int) -> None:
         self.handle(ev.HandoverReceived(term, epoch, self.connections.owns(peer.key, session, term)))
+        if self._switchover.on_handover(peer, Header(Kind.HANDOVER, session, term, epoch)):
+            return
+        if reply := reply_from_record(self.host.store, self.host.record, term, guest_here=self.host.domain is not None):
+            self.send(peer, reply, session=session, term=term)
 
     def _on_control(self, peer: Peer, session: int, message: object) -> None:
         machine, reply = self.machine, self.connections.send
@@ -110,7 +128,7 @@ class Secondary(Process):
             return
         self.handle(ev.MessageReceived(session))
         match message:
-            case m.Heartbeat() if machine.state not in (SecondaryState.PROMOTING, *PROMOTED):
+            case m.Heartbeat() if not (machine.has_claimed or machine.state in PROMOTED):
                 reply(HEARTBEAT_ACK)
             case m.Query(epoch, part):
                 self.handle(ev.QueryReceived(session))
@@ -124,7 +142,7 @@ class Secondary(Process):
                 self.handle(ev.EndReceived(session, end))
             case m.SwitchoverRequest():
                 ready = machine.state is SecondaryState.STANDBY and machine.accepts_epochs
-                reply(m.SwitchoverReply(None if ready else problems.HANDOVER_WITHOUT_REPLICA))
+                reply(m.SwitchoverReply(None if ready else HANDOVER_WITHOUT_REPLICA))
 
     def _is_missing(self, epoch: int) -> bool:
         return self.machine.accepts_epochs and epoch > self.machine.session.acked and epoch not in self._received
@@ -146,6 +164,7 @@ class Secondary(Process):
         reason = self.machine.reason
         self.loop.log(f"{self.host}: secondary {self.machine.state}" + (f" ({reason.code})" if reason else ""))
         self.host.on_state_change()
+        self._switchover.report()
 
     def execute(self, step: ev.Instruction) -> None:
         reply, oracles = self.connections.send, self.host.world.oracles
@@ -163,7 +182,7 @@ class Secondary(Process):
                 self.detector = FailureDetector(PEER_TIMEOUT_NS, 0, int(TICK * SECOND), self.loop.now)
                 self._received.clear()
                 self.replica_thread.submit(lambda: self.post(self._open_disks(peer, hello)))
-                self.fencer_thread.submit(lambda: self.failover_log.clear(UUID))
+                self.record_thread.submit(lambda: self.failover_log.clear(UUID))
             case ev.SendHelloAck(session, last_epoch, replica):
                 term, process = self.connections.accept(session).term, HostIdentity(self.host.boot_id, 1, 1)
                 if self.machine.accepts_epochs:
@@ -182,13 +201,17 @@ class Secondary(Process):
             case ev.DropReplica(keep_pages):
                 self.acked = None
                 self.replica_thread.submit(lambda: self._drop(keep_pages=keep_pages))
+            case ev.StoreClaim() | ev.CancelPromotion():
+                self.replica_thread.submit(lambda: self._prepare_write(step))
+            case ev.AdoptTerm() | ev.AdoptRecord():
+                self.record_thread.submit(lambda: self.post(self.store(step)))
             case ev.StartGuest():
                 term = self.machine.term
                 self.replica_thread.submit(lambda: self.post(self._start_guest(term)))
             case ev.ResumeFailover():
                 self.replica_thread.submit(self._resume_failover)
             case ev.ClearFailoverRecord():
-                self.fencer_thread.submit(lambda: self.failover_log.clear(UUID))
+                self.record_thread.submit(lambda: self.failover_log.clear(UUID))
             case _:
                 raise NotImplementedError(step)
 
@@ -226,14 +249,18 @@ class Secondary(Process):
             with suppress(StateError):
                 self.host.update(Ownership.without_replica)
 
-    def after_sync(self, store: Callable[[], ev.SecondaryEvent]) -> None:
-        """Sync the disks, then run `store` on the fencer thread, and report its result."""
-
-        def sync() -> None:
+    def _prepare_write(self, write: ev.RecordWrite) -> None:
+        if isinstance(write, ev.StoreClaim):
+            self.host.world.oracles.overridden |= self.machine.overridden and not write.complete
             self.sync_disks()
-            self.fencer_thread.submit(lambda: self.post(store()))
+        self.record_thread.submit(lambda: self.post(self.store(write)))
 
-        self.replica_thread.submit(sync)
+    def store(self, write: ev.RecordWrite) -> ev.RecordStored | ev.RecordFailed:
+        host = self.host
+        try:
+            return ev.RecordStored(write, host.update(lambda old: write.apply(old, host.boot_id)))
+        except (StateError, OwnershipError) as error:
+            return ev.RecordFailed(write, str(error), self.loop.now, host.record)
 
     def sync_disks(self) -> None:
         if self._memory is not None and self.has_volume_open:

@@ -224,7 +224,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(rig: Rig) -
     rig.a.pull_plug()
     rig.check_not_started_on_b(running)
     assert secondary.alive()
-    assert rig.domain(rig.b, "secondary")["state"] in ("failed", "fencing"), "fencing must be retried"
+    assert rig.domain(rig.b, "secondary")["state"] == "peer-lost", "fencing must be retried"
     there = rig.console(rig.b, IDLE.name)
     rig.b.ssh(f"checkpointd failover {IDLE.name} --force")
     ticks = there.wait_ticks(3, FAILOVER_LIMIT)

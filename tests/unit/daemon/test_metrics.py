@@ -217,7 +217,7 @@ def test_state_timestamps_follow_protection(role: str) -> None:
     metrics = primary if role == "primary" else secondary
     good, lost, worse, over = {
         "primary": ("protected", "disconnected", "connecting", "stopping"),
-        "secondary": ("standby", "probing", "active", "invalidated"),
+        "secondary": ("standby", "peer-lost", "active", "invalidated"),
     }[role]
 
     def state_of(state: str) -> None:

@@ -92,33 +92,15 @@ def test_record_is_stored_before_fencing_and_kept_on_failure(failovers: Failover
     assert found.proof == ("so" if fenced else "")
 
 
-@pytest.mark.parametrize("confirmed", [False, True])
-def test_fence_peer_reachable_again_is_cancelled(failovers: FailoverLog, confirmed: bool) -> None:
-    """Storing the record may take seconds on a busy disk. An operator's confirmation may be obsolete by then too."""
+def test_fence_peer_reachable_again_is_cancelled(failovers: FailoverLog) -> None:
+    """Storing the record may take seconds on a busy disk."""
     fence = RecordingFence(failovers, fenced=True)
     secondary = started_fencer(failovers, fence)
-    if confirmed:
-        secondary.forced_ns = 1000
     done = secondary.fence(1, 2, 8, 0, returned=lambda: failovers.load(UUID) is not None)
     assert not done.result.fenced
     assert "reachable again" in done.result.detail
     assert done.cancelled
     assert fence.seen == []
-
-
-def test_operator_confirmation_replaces_fence_until_peer_responds(failovers: FailoverLog) -> None:
-    fence = RecordingFence(failovers, fenced=False)
-    secondary = started_fencer(failovers, fence)
-    secondary.forced_ns = 1000
-    assert not secondary.fence(1, 2, 8, 1000).result.fenced, "the old host has responded since"
-    done = secondary.fence(2, 2, 8, 999)
-    assert done.result.fenced
-    assert len(fence.seen) == 1, "nothing is done to a host that is off"
-    found = failovers.load(UUID)
-    assert found is not None
-    assert found.proof == "an operator confirmed that the guest no longer runs on 192.0.2.1"
-    assert not secondary.fence(3, 2, 8, 1001).result.fenced, "the old host has sent something since"
-    assert not started_fencer(failovers, fence).fence(1, 2, 8, 999).result.fenced, "it ends with its process"
 
 
 def test_fence_record_not_stored_fences_nothing(failovers: FailoverLog, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -181,11 +181,15 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         {7: {"Unprotected"}},
     ),
     "the fence fails until it is repaired": (
-        states(SECONDARY, (5, "standby"), *[(0.5, "fencing"), (0.5, "failed")] * 3, (12, "active"))
+        states(SECONDARY, (5, "standby"), (3, "peer-lost"), (12, "active"))
         | counter("fence_attempts_total", {**SECONDARY, "result": "failed"}, 5, 3, 12, 180),
         {4: set()}
         | {minute: {"FenceFailed", "FailoverFailed", "Unprotected"} for minute in (6.5, 7, 7.5)}
         | {minute: {"Unprotected"} for minute in (8, 8.5, 15)},
+    ),
+    "the start fails until its cause is fixed": (
+        states(SECONDARY, (5, "standby"), *[(0.5, "promoting"), (0.5, "failed")] * 3, (12, "active")),
+        {4: set(), 8: {"Unprotected"}} | {minute: {"FailoverFailed", "Unprotected"} for minute in (6.5, 7, 7.5)},
     ),
     "the secondary is not ready": (
         healthy(10) | series("ready", SECONDARY, (5, 1), (5, 0)),

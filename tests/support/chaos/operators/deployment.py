@@ -328,12 +328,12 @@ class Deployment(Closing):
         guest.gone_since = guest.gone_since or now
         for machine in self.machines:
             state = machine.secondary_states().get(guest.uuid, "")
-            if state in ("failed", "engine-lost") and now - guest.confirmed > RETRY_AFTER:
+            if state in ("peer-lost", "failed", "engine-lost") and now - guest.confirmed > RETRY_AFTER:
                 guest.confirmed = now
                 # The override is safe: no process runs the guest.
                 code, text = machine.call("failover", "failover", guest.uuid, "--force")
                 self.log(f"{guest.name}: failover --force on {machine.name}: {code} {text.strip()}")
-            if state in ("probing", "fencing", "promoting", "failed", "engine-lost"):
+            if state in ("peer-lost", "claiming", "claimed", "promoting", "failed", "engine-lost"):
                 return f"{guest.name} is {state} on {machine.name}"
         if now - guest.gone_since > LOST_AFTER[not guest.copies.left]:
             self._lost(guest)

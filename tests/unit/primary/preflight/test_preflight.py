@@ -568,7 +568,9 @@ def test_protected_guest_passes_although_its_memory_is_taken() -> None:
 
 
 def test_engine_without_protection_is_refused_with_its_reason() -> None:
-    engine = EngineFacts(4711, alive=True, secondary=CONFIG.secondary, problem=Problem("peer-timeout", "no heartbeat"))
+    engine = EngineFacts(
+        4711, alive=True, secondary=CONFIG.secondary, problem=Problem("peer-unreachable", "no heartbeat")
+    )
     assert "no heartbeat" in is_refused(with_guest(engine=engine), "engine", DomainBusyError).message
 
 

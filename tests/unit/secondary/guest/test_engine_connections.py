@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.guest.engine_connections import MAX_PENDING_HELLOS, Connections
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -39,6 +39,10 @@ class Standby:
         hello = m.Hello(session, term, GUEST, 10**8, SEED, b"", session, resume=False, generations=(generation,))
         self.handle(self.connections.on_hello(Peer(b"key", route), hello, RECORD, guest_here=False))
 
+    def complete_write(self) -> None:
+        if write := self.machine.writing:
+            self.handle(ev.RecordStored(write, write.apply(self.machine.record, "boot")))
+
     def handle(self, event: ev.SecondaryEvent) -> None:
         for step in self.machine.handle(event):
             match step:
@@ -56,7 +60,7 @@ def test_hello_of_restarted_primary_overtaken_by_its_handover_is_refused_and_nev
     standby = Standby()
     standby.hello(8)
     standby.handle(ev.HandoverReceived(1, 1, True))
-    assert standby.machine.state is SecondaryState.PROMOTING
+    assert standby.machine.state is SecondaryState.CLAIMING
     if heartbeat:
         standby.handle(ev.MessageReceived(8))
     standby.handle(ev.SessionOpened(8))
@@ -89,7 +93,7 @@ def test_every_order_of_hellos_and_results_replies_to_the_right_session() -> Non
         lambda standby: standby.handle(ev.SessionOpened(8)),
         lambda standby: standby.handle(ev.MessageReceived(8)),
         lambda standby: standby.handle(ev.HandoverReceived(1, 1, True)),
-        lambda standby: standby.machine.storing_term and standby.handle(ev.TermStored(2, Copy.STALE)),
+        Standby.complete_write,
     ]
     for order in itertools.permutations(steps, 4):
         standby = Standby()

@@ -29,7 +29,7 @@ class Host:
         host, fencer = Mock(clock=lambda: self.now_ns), Mock(test_fence=lambda: None)
         host.readiness.problem = lambda info: self.check()
         worker = Mock(problem=lambda: None)
-        self.monitor = FailoverMonitor("uuid", host, fencer, worker, Mock(), Mock(put=self.events.append))
+        self.monitor = FailoverMonitor("uuid", host, fencer, worker, Mock(events=Mock(put=self.events.append)))
 
     def check(self) -> Problem | None:
         self.checks += 1

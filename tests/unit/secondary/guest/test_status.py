@@ -7,9 +7,10 @@ import logging
 import pytest
 
 from checkpointd.daemon.history import StateChange, utc
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby import problems
 from checkpointd.secondary.guest.status import GuestReporter
-from checkpointd.secondary.machine import SecondaryState, problems
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.clock import Clock
 from checkpointd.util.problem import Problem
@@ -21,7 +22,7 @@ def test_failover_logs_one_warning_with_details(caplog: pytest.LogCaptureFixture
     reporter = GuestReporter(UUID, secondary)
     reporter.name, reporter.address = "shop", "192.0.2.1"
     with caplog.at_level(logging.INFO):
-        feed(secondary, ev.TermStored(2, Copy.CURRENT), ev.GuestStarted(7))
+        feed(secondary, ev.GuestStarted(7))
         change = reporter.on_change(SecondaryState.PROMOTING, 1_700_000_000.0)
         reporter.log_change(change)
     (record,) = caplog.records
@@ -32,14 +33,13 @@ def test_failover_logs_one_warning_with_details(caplog: pytest.LogCaptureFixture
     assert (change.guest, change.before, change.state, change.recorded) == ("shop", "promoting", "active", True)
 
 
-@pytest.mark.parametrize("trying", [SecondaryState.FENCING, SecondaryState.PROMOTING])
-def test_retry_with_same_failure_is_logged_once(caplog: pytest.LogCaptureFixture, trying: SecondaryState) -> None:
+def test_retry_with_same_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     secondary = in_standby()
     reporter = GuestReporter(UUID, secondary, "shop")
     recorded = []
     with caplog.at_level(logging.INFO):
-        for after in (trying, SecondaryState.FAILED) * 3:
-            secondary._enter(after, Problem("fence-failed", "no power switch"))
+        for after in (SecondaryState.PROMOTING, SecondaryState.FAILED) * 3:
+            secondary._enter(after, Problem("promotion-failed", "no memory"))
             change = reporter.on_change(SecondaryState.STANDBY, None)
             reporter.log_change(change)
             recorded.append(change.recorded)
@@ -52,14 +52,15 @@ def test_retry_with_changing_failure_is_logged_each_minute() -> None:
     reporter = GuestReporter(UUID, secondary, "shop", clock=Clock(lambda: second * 10**9))
     logged = []
     for second in range(180):
-        for after in (SecondaryState.FENCING, SecondaryState.FAILED):
+        for after in (SecondaryState.PROMOTING, SecondaryState.FAILED):
             secondary._enter(
-                after, secondary.reason if after is SecondaryState.FENCING else Problem("fence-failed", f"at {second}")
+                after,
+                secondary.reason if after is SecondaryState.PROMOTING else Problem("promotion-failed", f"at {second}"),
             )
             if reporter.on_change(SecondaryState.STANDBY, None).recorded:
                 logged.append((second, after))
     assert logged == [
-        (0, SecondaryState.FENCING),
+        (0, SecondaryState.PROMOTING),
         (0, SecondaryState.FAILED),
         (60, SecondaryState.FAILED),
         (120, SecondaryState.FAILED),

@@ -5,29 +5,37 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.secondary.machine import ClusterMachine, SecondaryState, invariants
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover, invariants
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.cluster import admits
 from checkpointd.secondary.machine.problems import vm_lost_in_promotion
+from checkpointd.secondary.machine.states import arbiter_of
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 from tests.support.fakes.secondary_vm_model import VmModel
+from tests.support.rigs import secondary_machine
 from tests.support.rigs.secondary_machine import (
+    OVERRIDE,
     POLICY,
     RESTART,
     SECOND,
     UUID,
+    Step,
     committed,
+    fail_write,
     feed,
     final,
-    hello,
+    in_standby,
     of_kind,
     state,
+    store,
     timeout,
 )
 
@@ -36,6 +44,12 @@ PAIRED = TermRecord(1, OWNER, "b", Cause.STANDBY)
 STANDBY = Ownership(UUID).adopted_in_cluster("b", PAIRED, None)
 CLAIMED = STANDBY.claimed(1, 1)
 WON = CLAIMED.adopted_in_cluster("b", PAIRED.next("b", None, Cause.FAILOVER), None)
+
+hello = partial(secondary_machine.hello, arbiter=ArbiterKind.CLUSTER, key="key")
+
+
+def admits(record: Ownership, key: str, term: int) -> bool:
+    return arbiter_of(record).admits(record, Sender(ArbiterKind.CLUSTER, key, term))
 
 
 def requests(session: int = 1, term: int = 1) -> list[ev.SecondaryEvent]:
@@ -57,15 +71,15 @@ def requests(session: int = 1, term: int = 1) -> list[ev.SecondaryEvent]:
     ]
 
 
-def lost(*, pending: bool = False) -> ClusterMachine:
-    machine = ClusterMachine(POLICY, STANDBY)
+def lost(*, pending: bool = False) -> SecondaryMachine:
+    machine = SecondaryMachine(POLICY, STANDBY)
     feed(machine, hello(), final(1), committed(1), *[final(2)] * pending)
     assert machine.handle(timeout()) == []
     assert state(machine) is SecondaryState.PEER_LOST
     return machine
 
 
-def after(*events: ev.SecondaryEvent) -> ClusterMachine:
+def after(*events: Step) -> SecondaryMachine:
     machine = lost()
     feed(machine, ev.ClaimRequested(1), *events)
     return machine
@@ -88,9 +102,9 @@ def test_claim_waits_for_acked_epoch_and_promotes_it() -> None:
     machine = lost(pending=True)
     assert feed(machine, ev.ClaimRequested(1)) == []
     assert feed(machine, committed(2)) == [ev.StoreClaim(1, 2, 3)]
-    assert feed(machine, ev.ClaimStored(1), timeout(3600 * SECOND)) == []
+    assert feed(machine, store, timeout(3600 * SECOND)) == []
     assert not machine.may_exit(timed_out=True)
-    assert feed(machine, ev.RecordLoaded(WON)) == [ev.StartGuest(2)]
+    assert feed(machine, ev.RecordLoaded(WON)) == [ev.StartGuest(2, may_boot=False)]
 
 
 def test_failed_audit_during_claim_stores_no_claim() -> None:
@@ -100,7 +114,7 @@ def test_failed_audit_during_claim_stores_no_claim() -> None:
 
 
 def test_failed_claim_is_retried() -> None:
-    machine = after(ev.ClaimFailed(1, "disk full", 0))
+    machine = after(fail_write)
     assert feed(machine, timeout(SECOND)) == [ev.StoreClaim(1, 1, 2)]
 
 
@@ -108,19 +122,39 @@ def test_failed_claim_is_retried() -> None:
     "build",
     [
         after,
-        lambda: after(ev.ClaimFailed(1, "disk full", 0)),
-        lambda: after(ev.ClaimStored(1)),
-        lambda: after(ev.ClaimStored(1), ev.EvictionRequested("discard")),
-        lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.GuestStarted(4)),
-        lambda: after(ev.ClaimStored(1), ev.RecordLoaded(WON), ev.RecordLoaded(WON.promotion_cancelled())),
+        lambda: after(fail_write),
+        lambda: after(store),
+        lambda: after(store, ev.EvictionRequested("discard")),
+        lambda: after(store, ev.RecordLoaded(WON), ev.GuestStarted(4)),
+        lambda: after(store, ev.RecordLoaded(WON), ev.RecordLoaded(WON.promotion_cancelled())),
         lambda: after(ev.RecordLoaded(WON.adopted_in_cluster("b", TermRecord(5, "c", "b", Cause.STANDBY), None))),
-        lambda: ClusterMachine(POLICY, CLAIMED),
-        lambda: ClusterMachine(POLICY, WON.promotion_cancelled()),
+        lambda: SecondaryMachine(POLICY, CLAIMED),
+        lambda: SecondaryMachine(POLICY, WON.promotion_cancelled()),
     ],
 )
-def test_owner_of_claimed_term_never_gets_reply(build: Callable[[], ClusterMachine]) -> None:
+def test_owner_of_claimed_term_never_gets_reply(build: Callable[[], SecondaryMachine]) -> None:
     for event in (*requests(), final(9)):
         assert not [step for step in build().handle(event) if isinstance(step, ev.Reply)], event
+    assert handover.from_machine(build(), 1, 1) is None
+    assert handover.from_record(build().record, 1, guest_here=False) is None
+
+
+@pytest.mark.parametrize("steps", [[OVERRIDE, store], [ev.ClaimRequested(1), store, OVERRIDE]])
+def test_override_stores_claim_and_then_forced_record(steps: list[Step]) -> None:
+    machine, forced = lost(), ev.AdoptRecord(1, CLAIMED.override_record())
+    assert feed(machine, *steps) == [forced]
+    assert store(machine) == [ev.StartGuest(1, may_boot=True)]
+    assert forced.apply(WON, "boot") == WON, "etcd has decided meanwhile"
+
+
+def test_joining_and_leaving_cluster_drops_replica_and_changes_admission() -> None:
+    machine, of_pair = in_standby(), secondary_machine.hello(3, term=2)
+    assert feed(machine, ev.RecordLoaded(STANDBY)) == [ev.DropReplica()]
+    assert feed(machine, of_pair) == []
+    assert ev.SendHelloAck(2, 0, None) in feed(machine, hello(2))
+    assert feed(machine, ev.RecordLoaded(STANDBY.left_cluster())) == [ev.DropReplica()]
+    assert feed(machine, hello(2)) == []
+    assert ev.SendHelloAck(3, 0, None) in feed(machine, of_pair)
 
 
 def test_lost_engine_becomes_claimable_only_after_restart_timeout() -> None:
@@ -132,13 +166,15 @@ def test_lost_engine_becomes_claimable_only_after_restart_timeout() -> None:
 
 
 def test_epoch_of_old_domain_after_permitted_boot_is_not_acked() -> None:
-    machine = ClusterMachine(POLICY, STANDBY)
-    assert not of_kind(ev.SendAck, feed(machine, hello(), timeout(), ev.BootPermitted(1), final(1)))
+    machine = SecondaryMachine(POLICY, STANDBY)
+    assert not of_kind(
+        ev.SendAck, feed(machine, hello(), timeout(), ev.BootPermitted(Sender(ArbiterKind.CLUSTER, "key", 1)), final(1))
+    )
 
 
 def test_restart_with_won_claim_resumes_but_not_after_cancellation() -> None:
-    assert ev.ResumeFailover() in ClusterMachine(POLICY, WON).handle(ev.Tick(0, 0))
-    assert ClusterMachine(POLICY, WON.promotion_cancelled()).handle(ev.Tick(0, 0)) == []
+    assert ev.ResumeFailover() in SecondaryMachine(POLICY, WON).handle(ev.Tick(0, 0))
+    assert SecondaryMachine(POLICY, WON.promotion_cancelled()).handle(ev.Tick(0, 0)) == []
 
 
 class Model:
@@ -147,7 +183,7 @@ class Model:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.record = STANDBY
-        self.machine = ClusterMachine(POLICY, STANDBY)
+        self.machine = SecondaryMachine(POLICY, STANDBY)
         self.now = self.epoch = self.starts = 0
         self.acked = (0, 0)  # term and epoch of the last ack
         self.claimed: set[int] = set()  # terms for which StoreClaim was issued
@@ -156,7 +192,7 @@ class Model:
     def handle(self, event: ev.SecondaryEvent) -> None:
         machine = self.machine
         for step in machine.handle(event):
-            assert not isinstance(step, ev.ProbePeer | ev.FencePeer | ev.RequireOverride | ev.StoreTerm)
+            assert not isinstance(step, ev.ProbePeer | ev.FencePeer | ev.AdoptTerm | ev.CancelPromotion)
             assert not (isinstance(step, ev.Reply) and machine.term in self.claimed), step
             self.check(step)
             match step:
@@ -178,14 +214,14 @@ class Model:
 
     def finish_job(self) -> None:
         fails, stored = self.random.random() < 0.1, self.record
-        match self.jobs.pop(0) if self.jobs else None:
+        match job := self.jobs.pop(0) if self.jobs else None:
             case ev.Commit(epoch):
                 self.handle(committed(epoch, *[1] * fails))
             case ev.StoreClaim(term, epoch) if not fails and stored.term == term:
                 self.record = self.record.claimed(term, epoch)
-                self.handle(ev.ClaimStored(term))
-            case ev.StoreClaim(term):
-                self.handle(ev.ClaimFailed(term, "no", self.now))
+                self.handle(ev.RecordStored(job, self.record))
+            case ev.StoreClaim():
+                self.handle(ev.RecordFailed(job, "no", self.now))
             case ev.StartGuest() | ev.ResumeFailover():
                 self.handle(ev.StartFailed("no", self.now) if self.random.random() < 0.5 else ev.GuestStarted(4))
 
@@ -219,12 +255,13 @@ class Model:
             case 13:
                 self.handle(ev.HandoverReceived(machine.term, self.acked[1], not machine.muted))
             case 14 if self.random.random() < 0.2:  # the process restarts; a claim that it had not stored is void
-                self.machine, self.jobs = ClusterMachine(POLICY, self.record), []
+                self.machine, self.jobs = SecondaryMachine(POLICY, self.record), []
                 if self.record.failover is None:
                     self.claimed.discard(self.record.term)
             case 14:
                 damage = ev.ReplicaDamaged(Problem("replica-suspect", "It is damaged."))
-                self.handle(choose([damage, ev.EvictionRequested("discard"), ev.BootPermitted(machine.term)]))
+                boot = ev.BootPermitted(Sender(ArbiterKind.CLUSTER, "key", machine.term))
+                self.handle(choose([damage, ev.EvictionRequested("discard"), boot]))
             case _:
                 self.finish_job()
 
@@ -251,7 +288,7 @@ class ColoModel(Model):
         if self.vm.replica is not self.machine:  # the process has restarted
             self.vm = VmModel(self.machine, self.handle, self.reached, disks=self.disks)
         vm = self.vm
-        if isinstance(event, ev.ClaimRequested) and event.forced and self.machine.can_force:
+        if isinstance(event, ev.OverrideRequested) and self.machine.can_force:
             vm.loss_accepted = vm.loss_reported
         elif isinstance(event, ev.HandoverReceived) and event.in_session and event.epoch == vm.acked:
             vm.supersede()  # the primary has paused the guest at that checkpoint
@@ -269,7 +306,7 @@ class ColoModel(Model):
         current = self.machine.session.needs_overlay and self.machine.muted
         if isinstance(job, ev.StoreClaim) and current and not self.vm.flush(job):
             self.jobs.pop(0)
-            self.handle(ev.ClaimFailed(job.term, "the VM has ended", self.now))
+            self.handle(ev.RecordFailed(job, "the VM has ended", self.now))
         elif isinstance(job, ev.StartGuest) and current and self.vm.loses_memory(job):
             self.jobs.pop(0)
             lost = vm_lost_in_promotion("it has crashed")
@@ -297,7 +334,7 @@ class ColoModel(Model):
             case 12:
                 self.vm.end(noticed=self.random.random() < 0.5)
             case 13 | 14 if self.vm.loss_reported or self.random.random() < 0.2:
-                self.handle(ev.ClaimRequested(self.machine.term, forced=True))
+                self.handle(OVERRIDE)
 
 
 @pytest.mark.parametrize("disks", [False, True])

@@ -7,25 +7,28 @@ from fractions import Fraction
 import pytest
 
 from checkpointd.ha.fencing.base import HostProbe
-from checkpointd.ha.ownership import Copy
+from checkpointd.ha.standby.problems import FENCE_WITHHELD, replica_stale
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.problems import FENCE_WITHHELD
 from tests.support.rigs.secondary_machine import (
     FENCED,
     NOT_FENCED,
+    OVERRIDE,
     RESTART,
     SECOND,
+    ahead_ns,
     committed,
     feed,
     final,
     hello,
     in_standby,
+    lost_because,
     machine,
-    reason_code,
+    pair,
     state,
     timeout,
+    win_claim,
 )
 
 UNSEEN = HostProbe(None, None, "it cannot be probed")
@@ -76,7 +79,7 @@ def test_engine_lost_stalled_guest_is_fenced_after_restart_timeout() -> None:
         assert feed(secondary, report(now)) == [LOST_ACK]
         assert feed(secondary, tick(now)) == []
     assert feed(secondary, tick(RESTART)) == [ev.FencePeer(1)]
-    feed(secondary, ev.FenceDone(1, FENCED, RESTART), ev.TermStored(2, Copy.CURRENT))
+    feed(secondary, ev.FenceDone(1, FENCED, RESTART), win_claim)
     (refused, *_) = feed(secondary, report(RESTART))
     assert isinstance(refused, ev.SendRefused)
     assert refused.code == "active"
@@ -114,11 +117,10 @@ def test_stale_replica_requires_override() -> None:
         feed(secondary, report(now, running=True))
     ran_until = RESTART + SECOND
     feed(secondary, timeout(ran_until + SECOND))
-    assert feed(secondary, ev.ProbeDone(1, UNSEEN, ran_until + SECOND)) == [ev.RequireOverride(2, ran_until)]
-    feed(secondary, ev.FenceDone(2, NOT_FENCED, ran_until + SECOND))
-    assert secondary.awaits_fence
-    assert feed(secondary, timeout(ran_until + SECOND + RETRY_NS)) == [ev.RequireOverride(3, ran_until)]
-    feed(secondary, ev.FenceDone(3, NOT_FENCED, ran_until + SECOND), report(2 * ran_until, running=True))
+    assert feed(secondary, ev.ProbeDone(1, UNSEEN, ran_until + SECOND)) == [ev.Alarm(replica_stale(1, ran_until))]
+    assert secondary.can_force
+    assert feed(secondary, timeout(ran_until + SECOND + RETRY_NS)) == []
+    feed(secondary, report(2 * ran_until, running=True))
     assert state(secondary) is SecondaryState.ENGINE_LOST
     feed(secondary, ev.EndReceived(1, EndReason.DESTROYED))
     assert state(secondary) is SecondaryState.INVALIDATED, "no fence has destroyed it"
@@ -148,7 +150,7 @@ def test_stale_replica_new_engine_without_commit_stays_stale(lost_again: bool) -
     if lost_again:
         feed(secondary, report(now, session=2))
     feed(secondary, timeout(now + SECOND))
-    assert feed(secondary, ev.ProbeDone(1, UNSEEN, now + SECOND)) == [ev.RequireOverride(2, now)]
+    assert feed(secondary, ev.ProbeDone(1, UNSEEN, now + SECOND)) == [ev.Alarm(replica_stale(1, now))]
 
 
 def test_stale_replica_new_engine_during_fence_stays_stale() -> None:
@@ -157,7 +159,7 @@ def test_stale_replica_new_engine_during_fence_stays_stale() -> None:
     assert state(secondary) is SecondaryState.STANDBY
     now = 2 * RESTART
     feed(secondary, tick(now), timeout(now + SECOND))
-    assert feed(secondary, ev.ProbeDone(2, UNSEEN, now + SECOND)) == [ev.RequireOverride(3, now)]
+    assert feed(secondary, ev.ProbeDone(2, UNSEEN, now + SECOND)) == [ev.Alarm(replica_stale(1, now))]
 
 
 def test_replica_long_sync_of_replacement_engine_makes_it_stale() -> None:
@@ -165,7 +167,7 @@ def test_replica_long_sync_of_replacement_engine_makes_it_stale() -> None:
     feed(secondary, tick(SECOND), hello(session=2, first_epoch=10_001), tick(2 * RESTART))
     feed(secondary, timeout(2 * RESTART + SECOND))
     assert feed(secondary, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [
-        ev.RequireOverride(2, 2 * RESTART - SECOND)
+        ev.Alarm(replica_stale(1, 2 * RESTART - SECOND))
     ]
 
 
@@ -176,7 +178,7 @@ def test_stale_replica_late_commit_of_old_engine_stays_stale() -> None:
         feed(secondary, report(now, running=True))
     feed(secondary, hello(session=2, first_epoch=10_001), committed(2))
     feed(secondary, tick(2 * RESTART), timeout(2 * RESTART + SECOND))
-    assert feed(secondary, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [ev.RequireOverride(2, 2 * RESTART)]
+    assert feed(secondary, ev.ProbeDone(1, UNSEEN, 2 * RESTART + SECOND)) == [ev.Alarm(replica_stale(2, 2 * RESTART))]
 
 
 def test_failed_fence_guest_reported_running_is_not_retried() -> None:
@@ -220,7 +222,7 @@ def test_probe_of_supervisor_new_report_cancels_failover() -> None:
 def test_engine_lost_report_during_fence_is_not_answered() -> None:
     secondary = fencing_after_the_limit()
     assert feed(secondary, report(RESTART)) == []
-    assert state(secondary) is SecondaryState.FENCING
+    assert secondary.held
 
 
 def test_failed_fence_with_reachable_engine_does_not_delay_exit() -> None:
@@ -235,7 +237,7 @@ def test_failed_fence_after_restart_timeout_is_retried_despite_supervisor() -> N
     secondary = fencing_after_the_limit()
     feed(secondary, ev.FenceDone(1, NOT_FENCED, RESTART))
     assert feed(secondary, report(RESTART)) == [LOST_ACK]
-    assert state(secondary) is SecondaryState.FAILED
+    assert lost_because(secondary) == "fence-failed"
     assert feed(secondary, tick(RESTART + RETRY_NS)) == [ev.FencePeer(2)]
 
 
@@ -253,7 +255,7 @@ def test_fence_after_restart_timeout_waits_for_pending_commit() -> None:
     feed(secondary, final(2), report())
     assert feed(secondary, tick(RESTART)) == []
     assert feed(secondary, report(RESTART)) == [LOST_ACK]
-    assert state(secondary) is SecondaryState.PROBING
+    assert state(secondary) is SecondaryState.PEER_LOST
     out = feed(secondary, committed(2))
     assert out == [ev.SendCommitted(2, 1000, 16), ev.FencePeer(1)]
 
@@ -333,17 +335,14 @@ def others(now: int) -> ev.Tick:
     return ev.Tick(now, now, now)
 
 
-def host_dies(secondary: SecondaryMachine, now: int) -> ev.FencePeer | ev.RequireOverride:
-    """Let all engines of the host time out, and return the resulting instruction."""
+def host_dies(secondary: SecondaryMachine, now: int) -> int:
+    """Let all engines of the host time out. Return 0 if it is fenced, otherwise how stale the replica is, in ns."""
     (probe,) = feed(secondary, timeout(now))
     assert isinstance(probe, ev.ProbePeer)
-    (fence,) = feed(secondary, ev.ProbeDone(probe.attempt, UNSEEN, now))
-    assert isinstance(fence, ev.FencePeer | ev.RequireOverride)
-    return fence
-
-
-def ahead_ns(fence: ev.FencePeer | ev.RequireOverride) -> int:
-    return fence.ahead_ns if isinstance(fence, ev.RequireOverride) else 0
+    (step,) = feed(secondary, ev.ProbeDone(probe.attempt, UNSEEN, now))
+    stale_ns = ahead_ns(secondary)
+    assert step == (ev.Alarm(replica_stale(1, stale_ns)) if stale_ns else ev.FencePeer(probe.attempt + 1))
+    return stale_ns
 
 
 def test_unreachable_engine_with_live_neighbours_is_not_fenced() -> None:
@@ -353,24 +352,24 @@ def test_unreachable_engine_with_live_neighbours_is_not_fenced() -> None:
     late = 5 * RESTART
     for now in range(SECOND, late, SECOND):
         feed(secondary, others(now))
-        feed(secondary, ev.ProbeDone(secondary.failover.attempt, HostProbe(True, False, "so"), now))
+        feed(secondary, ev.ProbeDone(pair(secondary).attempt, HostProbe(True, False, "so"), now))
         assert state(secondary) is SecondaryState.ENGINE_LOST
-    assert ahead_ns(host_dies(secondary, late)) > RESTART, "it may have kept running"
+    assert host_dies(secondary, late) > RESTART, "it may have kept running"
 
 
 def test_failed_fence_with_live_neighbours_is_not_retried() -> None:
     """The fence may have destroyed this guest. That end must not invalidate the replica."""
     secondary = in_standby()
     feed(secondary, timeout(SECOND), ev.ProbeDone(1, UNSEEN, SECOND), ev.FenceDone(2, NOT_FENCED, SECOND))
-    assert state(secondary) is SecondaryState.FAILED
+    assert lost_because(secondary) == "fence-failed"
     late = SECOND + 2 * RESTART
     out = feed(secondary, others(late))
     assert [type(step) for step in out] == [ev.Alarm, ev.ProbePeer]
     assert state(secondary) is SecondaryState.ENGINE_LOST
     feed(secondary, ev.EndReceived(1, EndReason.DESTROYED))
     assert secondary.committed == 1
-    feed(secondary, ev.ProbeDone(secondary.failover.attempt, HostProbe(True, False, "so"), late))
-    assert ahead_ns(host_dies(secondary, late + SECOND)) == late, "since the last contact"
+    feed(secondary, ev.ProbeDone(pair(secondary).attempt, HostProbe(True, False, "so"), late))
+    assert host_dies(secondary, late + SECOND) == late, "since the last contact"
 
 
 def test_stalled_guest_with_live_neighbours_raises_one_alarm_and_no_fence() -> None:
@@ -387,6 +386,8 @@ def test_stalled_guest_with_dead_supervisor_and_live_neighbours_is_left_to_the_o
     secondary = lost()
     assert feed(secondary, others(RESTART)) == [ev.Alarm(FENCE_WITHHELD), ev.ProbePeer(1)]
     assert secondary.can_force
+    out = feed(secondary, OVERRIDE, ev.ProbeDone(1, UNSEEN, RESTART, neighbour_age=Fraction(0)))
+    assert [type(step) for step in out] == [ev.StoreClaim]
 
 
 def test_failed_fence_for_stalled_guest_is_not_retried_with_live_neighbours() -> None:
@@ -403,12 +404,11 @@ def test_stale_replica_returned_engine_next_commit_makes_it_current() -> None:
     late = 5 * RESTART
     feed(secondary, others(late), ev.MessageReceived(1))
     assert state(secondary) is SecondaryState.STANDBY
-    fence = host_dies(secondary, late + SECOND)
-    assert ahead_ns(fence)
-    feed(secondary, ev.FenceDone(fence.attempt, NOT_FENCED, late + SECOND), ev.MessageReceived(1))
+    assert host_dies(secondary, late + SECOND)
+    feed(secondary, ev.MessageReceived(1))
     feed(secondary, final(2), committed(2))
     feed(secondary, tick(late + SECOND))
-    assert isinstance(host_dies(secondary, late + 2 * SECOND), ev.FencePeer)
+    assert host_dies(secondary, late + 2 * SECOND) == 0
 
 
 def test_probe_finds_other_engine_is_not_fenced() -> None:
@@ -418,21 +418,23 @@ def test_probe_finds_other_engine_is_not_fenced() -> None:
     feed(secondary, timeout(SECOND), ev.ProbeDone(1, another, SECOND))
     late = 5 * RESTART
     for now in range(2 * SECOND, late, SECOND):
-        assert feed(secondary, timeout(now)) == [ev.ProbePeer(secondary.failover.attempt)]
-        feed(secondary, ev.ProbeDone(secondary.failover.attempt, another, now))
+        assert feed(secondary, timeout(now)) == [ev.ProbePeer(pair(secondary).attempt)]
+        feed(secondary, ev.ProbeDone(pair(secondary).attempt, another, now))
         assert state(secondary) is SecondaryState.ENGINE_LOST
-    assert ahead_ns(host_dies(secondary, late)) > RESTART, "it has kept running"
+    assert host_dies(secondary, late) > RESTART, "it has kept running"
 
 
 @pytest.mark.parametrize(("age", "spared"), [(None, False), (Fraction(3, 4), False), (Fraction(1, 2), True)])
 def test_inconclusive_probe_spares_host_only_for_recent_neighbour(age: Fraction | None, spared: bool) -> None:
     secondary = in_standby()
     feed(secondary, timeout(SECOND), ev.ProbeDone(1, UNSEEN, SECOND, neighbour_age=age))
-    assert state(secondary) is (SecondaryState.ENGINE_LOST if spared else SecondaryState.FENCING)
+    assert (state(secondary), secondary.held) == (
+        SecondaryState.ENGINE_LOST if spared else SecondaryState.PEER_LOST,
+        not spared,
+    )
 
 
-def test_stale_replica_without_override_fails_with_its_reason() -> None:
+def test_stale_replica_without_override_waits_with_its_reason() -> None:
     secondary = stale_with_new_engine()
-    fence = host_dies(secondary, 3 * RESTART)
-    feed(secondary, ev.FenceDone(fence.attempt, NOT_FENCED, 3 * RESTART, no_override=True))
-    assert (state(secondary), reason_code(secondary)) == (SecondaryState.FAILED, "replica-stale")
+    assert host_dies(secondary, 3 * RESTART)
+    assert lost_because(secondary) == "replica-stale"

@@ -4,44 +4,50 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import HostProbe
-from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.standby import problems
+from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.secondary.guest.fencer import Fencer
-from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState, problems
+from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
-from checkpointd.util.clock import Clock
 from tests.support.rigs.secondary_machine import (
+    CLAIM,
     DEAD,
     ENGINE_GONE,
     FENCED,
     NOT_FENCED,
+    OVERRIDE,
     POLICY,
     RESTART,
     SECOND,
     STUCK,
     UUID,
     active,
+    claimed,
+    claiming,
     committed,
+    fail_write,
     feed,
     fencing,
     final,
     hello,
     in_standby,
+    lost_because,
     machine,
     of_kind,
     promoting,
     reason_code,
     refused,
     state,
+    store,
     timeout,
+    win_claim,
 )
 
 
@@ -51,8 +57,8 @@ def test_failover_after_timeout_runs_each_step_in_order() -> None:
     assert feed(secondary, timeout()) == [ev.ProbePeer(1)]
     assert feed(secondary, timeout()) == []
     assert feed(secondary, ev.ProbeDone(1, DEAD, 0)) == [ev.FencePeer(2)]
-    assert feed(secondary, ev.FenceDone(2, FENCED, 0)) == [ev.StoreTerm(2, Copy.CURRENT, 2)]
-    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
+    assert feed(secondary, ev.FenceDone(2, FENCED, 0)) == [CLAIM]
+    assert feed(secondary, win_claim) == [ev.StartGuest(1)]
     assert state(secondary) is SecondaryState.PROMOTING
     feed(secondary, ev.GuestStarted(7))
     assert state(secondary) is SecondaryState.ACTIVE
@@ -81,7 +87,7 @@ def test_planted_failover_waits_for_acked_epochs() -> None:
     assert feed(secondary, ev.ProbeDone(1, DEAD, 0)) == []
     assert of_kind(ev.FencePeer, feed(secondary, committed(2))) == [ev.FencePeer(2)]
     feed(secondary, ev.FenceDone(2, FENCED, 0))
-    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(2)]
+    assert feed(secondary, win_claim) == [ev.StartGuest(2)]
 
 
 def test_planted_complete_unacked_epoch_is_not_promoted() -> None:
@@ -90,7 +96,7 @@ def test_planted_complete_unacked_epoch_is_not_promoted() -> None:
     out = feed(secondary, ev.FenceDone(2, FENCED, 0))
     assert not of_kind(ev.SendAck, out)
     assert not of_kind(ev.Commit, out)
-    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
+    assert feed(secondary, win_claim) == [ev.StartGuest(1)]
 
 
 def test_failover_last_audit_fails_is_not_promoted() -> None:
@@ -136,12 +142,12 @@ def test_primary_returns_before_fence_cancels_failover(event: ev.SecondaryEvent)
 
 def test_primary_returns_during_fence_is_answered_after_it() -> None:
     secondary = fencing()
-    assert feed(secondary, hello(resume=True)) == []
+    assert feed(secondary, hello(resume=True)) == [ev.CancelFence()]
     out = feed(secondary, ev.FenceDone(2, FENCED, 0))
     assert [step.code for step in out if isinstance(step, ev.SendRefused)] == ["active"]
 
     secondary = fencing()
-    assert feed(secondary, final(2), hello(resume=True)) == []
+    assert feed(secondary, final(2), hello(resume=True)) == [ev.CancelFence()]
     out = feed(secondary, ev.FenceDone(2, NOT_FENCED, 0))
     assert of_kind(ev.SendAck, out) == [ev.SendAck(2, 0, True)]
     assert of_kind(ev.SendHelloAck, out)
@@ -159,7 +165,7 @@ def test_failed_fence_alarms_once_and_is_retried_while_unreachable() -> None:
     secondary = fencing()
     (alarm,) = feed(secondary, ev.FenceDone(2, NOT_FENCED, 0))
     assert alarm == ev.Alarm(problems.not_fenced("it does not answer"))
-    assert state(secondary) is SecondaryState.FAILED
+    assert lost_because(secondary) == "fence-failed"
     assert feed(secondary, timeout(RETRY_NS - 1)) == []
     assert feed(secondary, ev.Tick(RETRY_NS, 0)) == []
     assert feed(secondary, timeout(RETRY_NS)) == [ev.FencePeer(3)]
@@ -182,8 +188,8 @@ def test_fence_after_long_partition_requires_override() -> None:
     assert feed(secondary, ev.Tick(MAX_UNREACHABLE_NS, MAX_UNREACHABLE_NS)) == [ev.FencePeer(3)]
     feed(secondary, ev.FenceDone(3, NOT_FENCED, MAX_UNREACHABLE_NS))
     later = MAX_UNREACHABLE_NS + 2 * SECOND
-    assert feed(secondary, ev.Tick(later, later)) == [ev.RequireOverride(4, MAX_UNREACHABLE_NS)]
-    feed(secondary, ev.FenceDone(4, NOT_FENCED, later), ev.MessageReceived(1))
+    assert feed(secondary, ev.Tick(later, later)) == [ev.Alarm(problems.replica_stale(1, MAX_UNREACHABLE_NS))]
+    feed(secondary, ev.MessageReceived(1))
     assert state(secondary) is SecondaryState.STANDBY
 
 
@@ -191,15 +197,49 @@ def test_fence_result_of_earlier_attempt_is_ignored() -> None:
     secondary = fencing()
     feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), timeout(RETRY_NS))
     assert feed(secondary, ev.FenceDone(2, FENCED, 0)) == []
-    assert state(secondary) is SecondaryState.FENCING
+    assert secondary.held
 
 
-def test_failed_term_or_start_is_retried_without_fencing() -> None:
-    secondary = promoting()
-    feed(secondary, ev.TermFailed("disk full", 0))
-    assert state(secondary) is SecondaryState.FAILED
-    assert feed(secondary, ev.Tick(RETRY_NS, 0)) == [ev.StoreTerm(2, Copy.CURRENT, 2)]
-    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
+@pytest.mark.parametrize(
+    "message", [ev.MessageReceived(1), ev.EngineLostReceived(1, False, "", 0), hello(resume=True), hello(2)], ids=repr
+)
+def test_message_during_fence_cancels_it_and_voids_override(message: ev.SecondaryEvent) -> None:
+    secondary = fencing()
+    assert feed(secondary, OVERRIDE, message) == [ev.CancelFence()]
+    assert not secondary.overridden
+
+
+def test_hello_of_third_host_during_fence_does_not_cancel_it() -> None:
+    assert feed(fencing(), hello(2, other_machine=True, protected_from="elsewhere")) == []
+
+
+def test_override_replaces_fence_only_after_its_failure_and_a_further_timeout() -> None:
+    """A punctual tick proves that no heartbeat is unread."""
+    secondary = in_standby()
+    assert feed(secondary, OVERRIDE, timeout(), OVERRIDE, ev.ProbeDone(1, DEAD, 0)) == [ev.FencePeer(2)]
+    assert feed(secondary, OVERRIDE, timeout()) == []
+    assert not of_kind(ev.StoreClaim, feed(secondary, ev.FenceDone(2, NOT_FENCED, 0)))
+    (claim,) = feed(secondary, timeout())
+    assert isinstance(claim, ev.StoreClaim)
+    assert "an operator confirmed" in claim.proof
+
+
+def test_record_lost_after_claim_is_claimed_again() -> None:
+    secondary = claimed()
+    assert secondary.writing is not None
+    assert feed(secondary, ev.RecordStored(secondary.writing, Ownership(UUID))) == [CLAIM]
+
+
+def test_failed_claim_term_or_start_is_retried_without_fencing() -> None:
+    secondary = claiming()
+    for code in ("claim-failed", "term-not-stored"):
+        write = secondary.writing
+        assert of_kind(ev.Alarm, fail_write(secondary))
+        assert reason_code(secondary) == code
+        assert feed(secondary, ev.Tick(RETRY_NS - 1, 0)) == []
+        assert feed(secondary, ev.Tick(RETRY_NS, 0)) == [write]
+        out = store(secondary)
+    assert out == [ev.StartGuest(1)]
     feed(secondary, ev.StartFailed("address in use", 0))
     assert state(secondary) is SecondaryState.FAILED
     assert feed(secondary, ev.Tick(RETRY_NS, 0)) == [ev.StartGuest(1)]
@@ -222,16 +262,16 @@ def test_only_copy_from_fence_until_guest_runs() -> None:
     assert not secondary.has_only_copy, "it is reachable"
     feed(secondary, timeout(), ev.ProbeDone(3, DEAD, 0), ev.FenceDone(4, FENCED, 0))
     assert secondary.has_only_copy
-    feed(secondary, ev.TermFailed("disk full", 0))
-    assert (state(secondary), secondary.has_only_copy) == (SecondaryState.FAILED, True)
-    feed(secondary, ev.Tick(RETRY_NS, 0), ev.TermStored(2, Copy.CURRENT))
+    feed(secondary, fail_write)
+    assert (state(secondary), secondary.has_only_copy) == (SecondaryState.CLAIMING, True)
+    feed(secondary, ev.Tick(RETRY_NS, 0), win_claim)
     feed(secondary, ev.StartFailed("no memory", RETRY_NS))
     assert (state(secondary), secondary.has_only_copy) == (SecondaryState.FAILED, True)
     feed(secondary, ev.Tick(2 * RETRY_NS, 0), ev.GuestStarted(7))
     assert not secondary.has_only_copy
 
 
-@pytest.mark.parametrize("make", [promoting, active])
+@pytest.mark.parametrize("make", [claiming, claimed, promoting, active])
 def test_old_primary_after_fence_is_refused(make: Callable[[], SecondaryMachine]) -> None:
     secondary = make()
     assert refused(feed(secondary, hello(resume=True)))
@@ -268,10 +308,10 @@ def test_higher_term_invalidates_replica_without_fencing() -> None:
     """The guest's output was released in that term, so the replica here is obsolete."""
     secondary = in_standby()
     feed(secondary, timeout())
-    assert secondary.handle(hello(session=2, term=2)) == [ev.StoreTerm(2, Copy.STALE, 2)]
+    assert secondary.handle(hello(session=2, term=2)) == [ev.AdoptTerm(2, 2)]
     assert secondary.handle(ev.ProbeDone(1, DEAD, 0)) == [], "no fence for the old one meanwhile"
     feed(secondary, hello(first_epoch=2))  # from the old engine; only the last HELLO is kept
-    (dropped, refusal) = secondary.handle(ev.TermStored(2, Copy.STALE))
+    (dropped, refusal) = store(secondary)
     assert isinstance(dropped, ev.DropReplica)
     assert refused([refusal]) == ["term"]
     assert feed(secondary, timeout(100 * SECOND)) == []
@@ -292,7 +332,7 @@ def test_higher_term_store_fails_fence_proceeds() -> None:
     feed(secondary, timeout())
     secondary.handle(hello(session=2, term=2))
     secondary.handle(ev.ProbeDone(1, DEAD, 0))
-    out = secondary.handle(ev.TermFailed("disk full", 0))
+    out = fail_write(secondary)
     assert refused(out) == ["state"]
     assert of_kind(ev.FencePeer, out) == [ev.FencePeer(2)]
 
@@ -314,16 +354,16 @@ def test_crash_at_each_failover_step_leaves_at_most_one_guest(tmp_path: Path) ->
     """
     crashes = 0
     for crash_at in range(1, 100):
-        store = OwnershipStore(tmp_path / str(crash_at))
-        failover_log = FailoverLog(store)
-        done = run_scenario(store, failover_log, crash_at)
-        record, note = store.load(UUID), failover_log.load(UUID)
+        records = OwnershipStore(tmp_path / str(crash_at))
+        failover_log = FailoverLog(records)
+        done = run_scenario(records, failover_log, crash_at)
+        record, note = records.load(UUID), failover_log.load(UUID)
         if len(done) < crash_at:
             break
         crashes += 1
         started = any(isinstance(step, ev.StartGuest) for step in done)
         assert record.promoted or not started
-        again = SecondaryMachine(POLICY, record, note)
+        again = SecondaryMachine(POLICY, record)
         fenced = any(isinstance(step, ev.FencePeer) for step in done)
         finished = isinstance(done[-1], ev.ClearFailoverRecord)
         assert (note is None) == (finished or not fenced)
@@ -334,16 +374,18 @@ def test_crash_at_each_failover_step_leaves_at_most_one_guest(tmp_path: Path) ->
         out = feed(again, hello(resume=True, guest_here=started))
         if record.promoted:
             assert refused(out) == ["term"]
+        elif record.has_claim:
+            assert refused(out) == ["active"]
         else:
             assert of_kind(ev.SendHelloAck, out)
             assert not of_kind(ev.SendAck, feed(again, final(3)))
             assert not of_kind(ev.ProbePeer, feed(again, timeout(200 * SECOND)))
-    assert crashes == 14  # one for each instruction of the scenario
+    assert crashes == 15  # one for each instruction of the scenario
 
 
-def run_scenario(store: OwnershipStore, failover_log: FailoverLog, crash_at: int) -> list[ev.Instruction]:
+def run_scenario(records: OwnershipStore, failover_log: FailoverLog, crash_at: int) -> list[ev.Instruction]:
     """Run the scenario with a real store. Return the instructions executed before the crash."""
-    secondary = SecondaryMachine(POLICY, store.load(UUID))
+    secondary = SecondaryMachine(POLICY, records.load(UUID))
     done: list[ev.Instruction] = []
     events: list[ev.SecondaryEvent] = [hello(), final(1), final(2), timeout()]
     while events:
@@ -360,8 +402,8 @@ def run_scenario(store: OwnershipStore, failover_log: FailoverLog, crash_at: int
 
 def perform(step: ev.Instruction, failover_log: FailoverLog) -> ev.SecondaryEvent | None:
     match step:
-        case ev.StoreTerm():
-            return Fencer(UUID, failover_log, Mock(), 1.0, Clock()).store_term(step)
+        case ev.AdoptTerm() | ev.StoreClaim() | ev.AdoptRecord():
+            return ev.RecordStored(step, failover_log.records.update(UUID, lambda old: step.apply(old, "boot")))
         case ev.Commit(epoch):
             return committed(epoch)
         case ev.ProbePeer(attempt):
@@ -424,6 +466,5 @@ def test_late_commit_does_not_hide_stale_replica() -> None:
     now = 2 * SECOND + 2 * RESTART
     feed(secondary, ev.Tick(now, now, neighbours_ns=now))  # neighbours are reachable, so the guest may be running
     feed(secondary, ev.Tick(now + RESTART, now + RESTART))
-    (fence,) = of_kind(ev.RequireOverride, feed(secondary, committed(2)))
-    assert isinstance(fence, ev.RequireOverride)
-    assert fence.ahead_ns > RESTART, "the replica is stale"
+    assert not of_kind(ev.FencePeer, feed(secondary, committed(2)))
+    assert lost_because(secondary) == "replica-stale"

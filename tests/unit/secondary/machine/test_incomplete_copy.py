@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Copy, Ownership
-from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
 from checkpointd.ha.term import Cause, HostId, TermRecord
-from checkpointd.secondary.guest.fencer import Fencer, store_claim
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.peer_state import MAX_UNREACHABLE_NS
-from checkpointd.util.clock import Clock
-from tests.support.rigs.secondary_machine import DEAD, FENCED, RESTART, UUID, feed, hello, in_standby
+from tests.support.rigs.secondary_machine import (
+    DEAD,
+    FENCED,
+    OVERRIDE,
+    RESTART,
+    UUID,
+    Step,
+    feed,
+    hello,
+    in_standby,
+    pair,
+)
 
 STANDBY = Ownership(UUID, 1, copy=Copy.STALE, has_replica=True, generations=("old",))
 OUTPUT_ACK = ev.OutputMatched(1, 1, 2, 1)
@@ -36,26 +41,24 @@ HISTORIES: dict[str, tuple[Sequence[ev.SecondaryEvent], bool]] = {
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_failover_is_complete_only_with_all_confirmed_writes(history: str, tmp_path: Path) -> None:
+def test_failover_is_complete_only_with_all_confirmed_writes(history: str) -> None:
     secondary, (events, complete) = in_standby(), HISTORIES[history]
     feed(secondary, *events)
-    feed(secondary, ev.Tick(RESTART // 2, secondary.peer.unreachable_ns or RESTART // 4))
-    feed(secondary, ev.ProbeDone(secondary.failover.attempt, DEAD, 0))
-    (step,) = feed(secondary, ev.FenceDone(secondary.failover.attempt, FENCED, 0))
-    assert isinstance(step, ev.StoreTerm)
-    records = OwnershipStore(tmp_path)
-    records.update(UUID, lambda _: STANDBY)
-    Fencer(UUID, FailoverLog(records), Mock(), 1, Clock()).store_term(step)
-    assert ("old" in records.load(UUID).generations) == complete
+    timed_out = ev.Tick(RESTART // 2, secondary.peer.unreachable_ns or RESTART // 4)
+    feed(secondary, timed_out)
+    feed(secondary, ev.ProbeDone(pair(secondary).attempt, DEAD, 0))
+    proof: list[Step] = [ev.FenceDone(2, FENCED, 0)] if complete else [OVERRIDE, timed_out]
+    (claim,) = feed(secondary, *proof)
+    assert isinstance(claim, ev.StoreClaim)
+    record = claim.apply(STANDBY, "boot")
+    assert ("old" in record.adopted(record.claim_record()).generations) == complete
 
 
 @pytest.mark.parametrize("cause", [Cause.FAILOVER, Cause.FORCED])
 @pytest.mark.parametrize("complete", [True, False])
-def test_claim_inherits_generations_only_if_complete(complete: bool, cause: Cause, tmp_path: Path) -> None:
+def test_claim_inherits_generations_only_if_complete(complete: bool, cause: Cause) -> None:
     alpha, beta = HostId("alpha"), HostId("beta")
-    records = OwnershipStore(tmp_path)
-    records.update(UUID, lambda _: STANDBY.adopted_in_cluster(beta, TermRecord(1, alpha, beta, Cause.STANDBY), None))
-    store_claim(records, UUID, ev.StoreClaim(1, 7, 8, complete=complete))
-    owner = records.load(UUID).adopted_in_cluster(beta, TermRecord(2, beta, None, cause), None)
+    standby = STANDBY.adopted_in_cluster(beta, TermRecord(1, alpha, beta, Cause.STANDBY), None)
+    owner = ev.StoreClaim(1, 7, 8, complete=complete).apply(standby, "boot").adopted(TermRecord(2, beta, None, cause))
     assert ("old" in owner.generations) == complete
     assert owner.adopted(owner.relinquish_record()).generations == ("old",)

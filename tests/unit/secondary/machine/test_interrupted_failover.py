@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
 from checkpointd.secondary.machine import RESUME_RETRY_NS, SecondaryMachine, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
-from tests.support.rigs.secondary_machine import POLICY, SECOND, UUID, state
+from tests.support.rigs.secondary_machine import POLICY, SECOND, UUID, state, store
 
 OURS = Ownership(UUID, 2, next_epoch=9, promoted=True)
 BEFORE = Ownership(UUID, 1, next_epoch=9)
@@ -18,7 +20,7 @@ def failover_record(phase: FailoverPhase = FailoverPhase.SEALED) -> FailoverReco
 
 
 def process(record: Ownership, left: FailoverRecord) -> SecondaryMachine:
-    return SecondaryMachine(POLICY, record, left)
+    return SecondaryMachine(POLICY, replace(record, failover=left))
 
 
 def hello(term: int, *, guest_here: bool = False) -> ev.HelloReceived:
@@ -35,7 +37,7 @@ def resuming(phase: FailoverPhase = FailoverPhase.SEALED) -> SecondaryMachine:
     return secondary
 
 
-@pytest.mark.parametrize("phase", list(FailoverPhase))
+@pytest.mark.parametrize("phase", [each for each in FailoverPhase if each is not FailoverPhase.CANCELLED])
 def test_failover_with_stored_term_is_resumed_at_first_tick(phase: FailoverPhase) -> None:
     """Also in phase FENCING: the record may lag behind the term."""
     secondary = resuming(phase)
@@ -56,7 +58,7 @@ def test_exit_during_resumed_failover_is_not_delayed_but_logged() -> None:
 def test_resume_failure_alarms_once_and_is_retried() -> None:
     secondary = resuming()
     (alarm,) = secondary.handle(ev.StartFailed("nothing is left", 0))
-    assert alarm == ev.Alarm(problems.promotion_failed("starting the guest", "nothing is left"))
+    assert alarm == ev.Alarm(problems.promotion_failed("nothing is left"))
     assert state(secondary) is SecondaryState.FAILED
     assert secondary.handle(ev.Tick(RESUME_RETRY_NS - 1, 0)) == []
     assert secondary.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [ev.ResumeFailover()]
@@ -83,9 +85,9 @@ def test_later_term_supersedes_failed_resume_but_not_running_one() -> None:
     secondary.handle(ev.StartFailed("nothing is left", 0))
     (refused,) = secondary.handle(hello(3, guest_here=True))
     assert isinstance(refused, ev.SendRefused)
-    assert secondary.handle(hello(3)) == [ev.StoreTerm(3, Copy.STALE, 9)]
+    assert secondary.handle(hello(3)) == [ev.AdoptTerm(3, 9)]
     assert secondary.handle(ev.Tick(RESUME_RETRY_NS, 0)) == [], "nothing is started meanwhile"
-    out = secondary.handle(ev.TermStored(3, Copy.STALE))
+    out = store(secondary)
     assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
     assert state(secondary) is SecondaryState.SYNCING
     assert secondary.handle(ev.Tick(100 * SECOND, 0)) == []
@@ -122,3 +124,12 @@ def test_failover_interrupted_returning_primary_resyncs() -> None:
 def test_failover_record_of_other_term_is_ignored() -> None:
     assert process(Ownership(UUID, 3, next_epoch=9, promoted=True), failover_record()).state is SecondaryState.ACTIVE
     assert process(Ownership(UUID, 2, next_epoch=9), failover_record()).state is SecondaryState.WAITING
+
+
+def test_stored_claim_is_completed_and_refuses_old_primary() -> None:
+    claim = BEFORE.claimed(1, 8, proof="fenced")
+    secondary = SecondaryMachine(POLICY, claim)
+    refused, adopt = secondary.handle(hello(1))
+    assert isinstance(refused, ev.SendRefused)
+    assert (refused.code, adopt) == ("active", ev.AdoptRecord(1, claim.claim_record()))
+    assert ev.ResumeFailover() in store(secondary)

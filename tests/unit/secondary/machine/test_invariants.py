@@ -2,27 +2,36 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from checkpointd.ha.ownership import Copy
+from checkpointd.ha.standby.arbiter import Claim
+from checkpointd.ha.standby.problems import CLAIMING
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.states import EpochAcceptance, FailoverStep
+from checkpointd.secondary.machine.states import EpochAcceptance
 from tests.support.rigs.secondary_machine import (
+    CLAIM,
     DEAD,
     FENCED,
-    NOT_FENCED,
+    OVERRIDE,
     SECOND,
+    claiming,
     committed,
     feed,
     fencing,
     final,
     hello,
     in_standby,
+    lost_because,
     of_kind,
+    reason_code,
     refused,
     state,
+    store,
     timeout,
+    win_claim,
 )
 
 
@@ -33,14 +42,12 @@ def in_production(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def break_it(secondary: SecondaryMachine) -> list[ev.Instruction]:
     """Violate an invariant, and return the instructions of the next event."""
-    secondary.failover.step = (
-        FailoverStep.FENCE_PENDING if state(secondary) is not SecondaryState.FENCING else FailoverStep.NONE
-    )
+    secondary.claim = Claim(CLAIMING)
     return feed(secondary, ev.GuestPolled(False, 0))
 
 
 def test_violation_in_strict_mode_raises() -> None:
-    with pytest.raises(AssertionError, match="FENCE_PENDING while the state is standby"):
+    with pytest.raises(AssertionError, match="the claim is set in standby"):
         break_it(in_standby())
 
 
@@ -61,8 +68,7 @@ def unreachable_and_suspect() -> SecondaryMachine:
     secondary = in_standby()
     feed(secondary, timeout())
     secondary.session.epochs = EpochAcceptance.SUSPENDED
-    secondary.failover.step = FailoverStep.NONE
-    (alarm,) = feed(secondary, ev.GuestPolled(False, 0))
+    (alarm,) = break_it(secondary)
     assert isinstance(alarm, ev.Alarm)
     assert secondary.committed == 1, "it may be the only copy"
     return secondary
@@ -71,16 +77,15 @@ def unreachable_and_suspect() -> SecondaryMachine:
 @pytest.mark.usefixtures("in_production")
 def test_violation_with_unreachable_primary_requires_override() -> None:
     secondary = unreachable_and_suspect()
-    assert secondary.awaits_fence, "an override is accepted"
-    for attempt in (2, 3):
-        (fence,) = feed(secondary, timeout(attempt * RETRY_NS))
-        assert fence == ev.RequireOverride(attempt, defects=secondary.defects)
-        assert "Internal error" in str(secondary.suspect)
-        feed(secondary, ev.FenceDone(attempt, NOT_FENCED, attempt * RETRY_NS))
-    feed(secondary, timeout(9 * SECOND))
-    (store,) = feed(secondary, ev.FenceDone(4, FENCED, 9 * SECOND))
-    assert store == ev.StoreTerm(2, Copy.CURRENT, 2, complete=False)
-    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
+    assert secondary.can_force, "an override is accepted"
+    assert [type(step) for step in feed(secondary, timeout(RETRY_NS))] == [ev.Alarm]
+    assert feed(secondary, timeout(2 * RETRY_NS)) == []
+    assert lost_because(secondary) == "replica-suspect"
+    assert "Internal error" in str(secondary.suspect)
+    (claim,) = feed(secondary, OVERRIDE, timeout(9 * SECOND))
+    assert isinstance(claim, ev.StoreClaim)
+    assert not claim.complete
+    assert feed(secondary, win_claim) == [ev.StartGuest(1)]
     feed(secondary, ev.GuestStarted(7))
     assert (state(secondary), secondary.suspect) == (SecondaryState.ACTIVE, None)
 
@@ -96,22 +101,31 @@ def test_suspect_replica_returning_primary_resyncs() -> None:
 @pytest.mark.usefixtures("in_production")
 def test_violation_during_fence_keeps_replica_and_requires_override() -> None:
     secondary = fencing()
+    feed(secondary, OVERRIDE)  # which does not cover a later violation
     secondary.pending.append(1)
     feed(secondary, ev.GuestPolled(False, 0))
     secondary.pending.clear()
     out = feed(secondary, ev.FenceDone(2, FENCED, 0))
-    assert out == [ev.RequireOverride(3, defects=secondary.defects)]
-    assert secondary.awaits_fence
+    assert ([type(step) for step in out], reason_code(secondary)) == ([ev.Alarm], "replica-suspect")
+    assert secondary.can_force
     assert refused(feed(secondary, ev.MessageReceived(1))) == ["active"], "sent before the fence"
-    feed(secondary, ev.FenceDone(3, NOT_FENCED, 0))
-    assert feed(secondary, timeout(RETRY_NS)) == [ev.RequireOverride(4, defects=secondary.defects)]
-    assert of_kind(ev.StoreTerm, feed(secondary, ev.FenceDone(4, FENCED, RETRY_NS)))
+    assert feed(secondary, timeout(RETRY_NS)) == []
+    assert feed(secondary, OVERRIDE) == [replace(CLAIM, complete=False)]
+
+
+@pytest.mark.usefixtures("in_production")
+def test_violation_while_claim_is_stored_requires_override() -> None:
+    secondary = claiming()
+    secondary.pending.append(1)
+    assert feed(secondary, timeout(), store) == []
+    assert reason_code(secondary) == "replica-suspect"
+    assert feed(secondary, OVERRIDE, store) == [ev.StartGuest(1)]
 
 
 @pytest.mark.usefixtures("in_production")
 def test_violation_while_active_only_alarms() -> None:
     secondary = fencing()
-    feed(secondary, ev.FenceDone(2, FENCED, 0), ev.TermStored(2, Copy.CURRENT), ev.GuestStarted(7))
+    feed(secondary, ev.FenceDone(2, FENCED, 0), win_claim, ev.GuestStarted(7))
     assert [type(step) for step in break_it(secondary)] == [ev.Alarm]
     assert state(secondary) is SecondaryState.ACTIVE
     assert feed(secondary, ev.GuestPolled(True, 0)) == []
@@ -122,9 +136,7 @@ def test_violation_while_active_only_alarms() -> None:
 def test_violation_abandons_pending_commits_but_failed_audit_counts(good: bool) -> None:
     secondary = in_standby(pending=True)
     feed(secondary, timeout(), ev.ProbeDone(1, DEAD, 0))
-    secondary.failover.step = FailoverStep.NONE
-    feed(secondary, ev.GuestPolled(False, 0))
-    assert feed(secondary, timeout(RETRY_NS)) == [ev.RequireOverride(2, defects=secondary.defects)]
-    feed(secondary, ev.FenceDone(2, NOT_FENCED, RETRY_NS), committed(2) if good else committed(2, 77))
-    assert state(secondary) is (SecondaryState.FAILED if good else SecondaryState.INVALIDATED)
+    assert not of_kind(ev.FencePeer, break_it(secondary) + feed(secondary, timeout(RETRY_NS)))
+    feed(secondary, committed(2) if good else committed(2, 77))
+    assert state(secondary) is (SecondaryState.PEER_LOST if good else SecondaryState.INVALIDATED)
     assert secondary.committed == (2 if good else None)

@@ -21,7 +21,8 @@ from hypothesis.stateful import (
 )
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
-from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.standby.pair import FenceStep
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState, handover
 from checkpointd.secondary.machine import events as ev
@@ -29,23 +30,15 @@ from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import HandoverOutcome
 from tests.support.fakes.secondary_vm_model import VmModel
+from tests.support.rigs.secondary_machine import pair
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SECOND = 1_000_000_000
 RESTART = 3 * SECOND
 POLICY = FailoverPolicy(RESTART, late_fence_ns=SECOND)
-JOBS = (
-    ev.Commit,
-    ev.ProbePeer,
-    ev.FencePeer,
-    ev.RequireOverride,
-    ev.StoreTerm,
-    ev.StartGuest,
-    ev.ResumeFailover,
-    ev.Relinquish,
-)
+JOBS = ev.Commit | ev.ProbePeer | ev.FencePeer | ev.RecordWrite | ev.StartGuest | ev.ResumeFailover
 DIVERGED = Problem("split-brain", "diverged")
-ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeFailover, ev.Relinquish)
+ON_REPLICA = (ev.Commit, ev.StartGuest, ev.ResumeFailover)
 
 
 @dataclass
@@ -77,8 +70,13 @@ class Process:
     kept_up: int = 0  # when the engine of the replica's epoch was last known to be alive
     ran_until: int = 0  # when the guest was last known to run
     handed_over: set[int] = field(default_factory=set)  # epochs of the HANDOVER messages in a session
+    forced: bool = False  # `failover --force` was accepted since the last message of the session
     probe: int = 0  # the last probe's attempt
     strikes_until: int = 0  # until then a failed fence may still stop the host
+
+    @property
+    def blocked(self) -> bool:
+        return pair(self.machine).step is FenceStep.BLOCKED
 
     def engine_alive(self, now: int) -> None:
         """Record the time of a tick, because messages carry none."""
@@ -104,16 +102,10 @@ def guest_continues(event: ev.SecondaryEvent) -> bool:
     return False
 
 
-def after(job: ev.StoreTerm) -> Ownership:
-    """Return the record that this job stores."""
-    return Ownership(UUID, job.term, copy=job.copy, next_epoch=job.next_epoch, promoted=job.copy is Copy.CURRENT)
-
-
 class Model(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
         self.stored = Ownership(UUID)  # on stable storage
-        self.record: FailoverRecord | None = None  # also on stable storage
         self.now = 0
         self.epoch = 0
         self.next_session = 1
@@ -192,7 +184,7 @@ class Model(RuleBasedStateMachine):
         self.process.unreachable = self.process.unreachable and self.process.machine.peer.host_reported_lost
         if not self.process.machine.peer.host_reported_lost:
             self.process.lost_since = None
-            self.process.stranded = False
+            self.process.stranded = self.process.forced = False
             self.process.engine_sends(self.now)
         self.feed(ev.MessageReceived(self.process.session))
 
@@ -203,7 +195,7 @@ class Model(RuleBasedStateMachine):
         process = self.process
         assert process.session is not None
         if not stale and not process.machine.peer.host_reported_lost:
-            process.unreachable = False
+            process.unreachable = process.forced = False
             if not process.fencing and process.lost_since is None:
                 process.engine_alive(self.now)  # until now
             if not process.fencing and (running or process.lost_since is None):
@@ -231,7 +223,7 @@ class Model(RuleBasedStateMachine):
         self.now += step
         process = self.process
         process.unreachable = True
-        lost = process.machine.state in (SecondaryState.ENGINE_LOST, SecondaryState.FAILED) and not process.fenced
+        lost = process.machine.state is SecondaryState.ENGINE_LOST or process.blocked
         process.running = others and lost and not (process.stranded or process.machine.peer.host_reported_lost)
         if process.running:
             process.ran_until = process.lost_since = self.now
@@ -242,6 +234,12 @@ class Model(RuleBasedStateMachine):
         for _ in range(3):
             self.timeout(2 * RESTART)
             self.finish_all()
+            self.operator_forces()
+
+    @rule()
+    def operator_forces(self) -> None:
+        self.process.forced |= self.process.machine.can_force
+        self.feed(ev.OverrideRequested())
 
     @precondition(lambda self: self.process.session is not None)
     @rule(
@@ -304,7 +302,7 @@ class Model(RuleBasedStateMachine):
         self.feed(ev.EvictionRequested("discarded"))
         assert self.process.replica is None
         assert self.process.invalidated
-        assert self.record is None
+        assert self.stored.failover is None
         self.stored = self.stored.discarded()
         self.process.fenced = self.process.started = False  # the operator has chosen the other host's copy
 
@@ -317,7 +315,9 @@ class Model(RuleBasedStateMachine):
             process.handed_over.add(epoch)
         self.feed(ev.HandoverReceived(term, epoch, in_session))
         reply = handover.from_machine(process.machine, term, epoch)
-        outcome = (reply or handover.from_record(self.stored, term, guest_here=self.runs_here)).outcome
+        reply = reply or handover.from_record(self.stored, term, guest_here=self.runs_here)
+        assert reply is not None
+        outcome = reply.outcome
         if outcome is HandoverOutcome.DECLINED:
             self.void = max(self.void, epoch)
         assert outcome is not HandoverOutcome.RUNNING or self.stored.term in self.starts, "the only copy is destroyed"
@@ -369,63 +369,62 @@ class Model(RuleBasedStateMachine):
                 if another and process.unreachable and attempt == process.probe:
                     process.ran_until = process.lost_since = self.now
                 self.feed(ev.ProbeDone(attempt, HostProbe(*view, "seen", another_engine=another), self.now))
-            case ev.FencePeer(attempt) | ev.RequireOverride(attempt):
-                self.record = self.failover_record(FailoverPhase.FEEDING) if good else None
+            case ev.FencePeer(attempt):
+                self.stored = replace(
+                    self.stored, failover=self.failover_record(FailoverPhase.FEEDING) if good else None
+                )
                 process.fencing = False
-                if not good and isinstance(job, ev.FencePeer):  # otherwise nothing was stopped
+                if not good:
                     process.strikes_until = self.now + POLICY.late_fence_ns
                 process.fenced = process.owed = good and not process.invalidated
                 self.feed(ev.FenceDone(attempt, FenceResult(good, "so"), self.now))
-            case ev.StoreTerm(term, owner, next_epoch) if good:
-                assert term >= self.stored.term
-                assert next_epoch >= self.stored.next_epoch
-                self.stored = after(job)
-                if owner is Copy.STALE:
-                    self.record = None
-                self.reset_after_being_superseded()
-                self.feed(ev.TermStored(term, owner))
-            case ev.StoreTerm():
-                self.feed(ev.TermFailed("disk full", self.now))
+            case _ if isinstance(job, ev.RecordWrite) and good:
+                self.store(job)
+                self.feed(ev.RecordStored(job, self.stored))
+            case _ if isinstance(job, ev.RecordWrite):
+                self.feed(ev.RecordFailed(job, "disk full", self.now, self.stored))
             case ev.StartGuest() if good:
                 self.runs_here = process.started = True
                 process.owed = False
                 self.starts.append(self.stored.term)
                 self.feed(ev.GuestStarted(7))
             case ev.ResumeFailover() if good:
-                assert self.record is not None
-                assert self.record.is_of(self.stored), "a term that is not ours"
-                assert self.record.epoch > self.void, "started an epoch that was reported as absent"
+                assert self.stored.failover is not None
+                assert self.stored.failover.is_of(self.stored), "a term that is not ours"
+                assert self.stored.failover.epoch > self.void, "started an epoch that was reported as absent"
                 if not self.runs_here:
                     self.starts.append(self.stored.term)
                 self.runs_here = process.started = True
                 self.feed(ev.GuestStarted(7))
-            case ev.Relinquish():
-                if good:
-                    assert not process.started, "returned a guest that has run"
-                    self.stored, self.record = replace(self.stored, copy=Copy.STALE, promoted=False), None
-                    process.fenced = process.owed = False
-                self.feed(ev.RelinquishDone(good, self.now))
             case ev.ResumeFailover():
                 self.feed(ev.StartFailed("the epoch may be incomplete", self.now))
             case ev.StartGuest():
                 self.feed(ev.StartFailed("address in use", self.now))
 
+    def store(self, write: ev.RecordWrite) -> None:
+        process, old = self.process, self.stored
+        self.stored = write.apply(old, "boot")
+        assert self.stored.term >= old.term
+        assert self.stored.next_epoch >= old.next_epoch
+        if isinstance(write, ev.CancelPromotion) and (self.stored != old or not (old.promoted or old.has_claim)):
+            assert not process.started, "returned a guest that has run"
+            process.fenced = process.owed = False
+        self.reset_after_being_superseded()
+
     def failover_record(self, phase: FailoverPhase) -> FailoverRecord:
         return FailoverRecord(UUID, "g", "192.0.2.1", self.process.machine.term + 1, self.epoch, phase, "")
 
     def crash(self, term_written: bool) -> None:
-        """Kill the process. A term that was being written may or may not be stored."""
+        """Kill the process. A record that was being written may or may not be stored."""
         if self.process.fencing:
-            self.record = self.failover_record(FailoverPhase.FENCING)
+            self.stored = replace(self.stored, failover=self.failover_record(FailoverPhase.FENCING))
         for job in self.process.jobs:
-            if isinstance(job, ev.StoreTerm) and term_written:
-                self.stored = after(job)
+            if isinstance(job, ev.RecordWrite) and term_written:
+                self.store(job)
                 break
-        left = self.record
-        if left is not None and not left.is_of(self.stored) and not left.is_ahead_of(self.stored):
-            left = self.record = None
-        self.process = Process(SecondaryMachine(POLICY, self.stored, left))
-        assert left is None or self.process.machine.state not in (SecondaryState.WAITING, SecondaryState.ACTIVE)
+        self.process = Process(SecondaryMachine(POLICY, self.stored))
+        if self.stored.failover and not self.stored.is_promotion_cancelled:
+            assert self.process.machine.state not in (SecondaryState.WAITING, SecondaryState.ACTIVE)
         self.stand_by()
 
     # ------------------------------------------------------------ what it checks
@@ -448,10 +447,11 @@ class Model(RuleBasedStateMachine):
             case ev.ProbePeer(attempt):
                 process.probe = attempt
             case ev.ClearFailoverRecord():
-                self.record = None
+                self.stored = replace(self.stored, failover=None)
             case ev.BeginSession(session):
                 assert not self.taken_by_copy, "a copy took the place of a guest that is served, or of its last copy"
-                self.record = None
+                self.stored = replace(self.stored.outdated(), failover=None)
+                process.forced = False
                 process.lost_since = None
                 process.running = process.stranded = False
                 process.lived = self.now
@@ -494,11 +494,9 @@ class Model(RuleBasedStateMachine):
             case ev.SendInvalidated():
                 process.invalidated = True
                 assert not process.fenced
-            case ev.FencePeer() | ev.RequireOverride():
+            case ev.FencePeer():
                 outrun = process.ran_until - process.kept_up > RESTART
-                assert isinstance(step, ev.RequireOverride) or not outrun, (
-                    "fenced for a replica that its guest has outrun"
-                )
+                assert not outrun, "fenced for a replica that its guest has outrun"
                 waited = process.lost_since is not None and self.now - process.lost_since >= RESTART
                 assert process.unreachable or waited, "fenced a primary that is reachable"
                 assert not process.running, "fenced the host of a guest that is running"
@@ -507,14 +505,15 @@ class Model(RuleBasedStateMachine):
                 assert not process.invalidated
                 assert not process.fenced
                 process.fencing = process.owed = True
-            case ev.StoreTerm(term, Copy.CURRENT):
-                if step.handover is not None:
-                    assert step.handover == process.replica
-                    assert step.handover in process.handed_over
-                    assert not any((process.acked, process.fencing, process.invalidated))
-                    process.fenced = process.owed = True
-                assert process.fenced
-                assert term > max(self.stored.term, process.session_term), "a term used before"
+            case ev.StoreClaim(term, epoch):
+                assert epoch == process.replica
+                assert not any((process.acked, process.fencing, process.invalidated))
+                assert not step.handover or epoch in process.handed_over
+                assert process.fenced or process.forced or step.handover, "claimed without proof"
+                assert term >= max(self.stored.term, process.session_term), "a term used before"
+                process.fenced = process.owed = True
+            case ev.AdoptRecord(_, successor) if successor.owner == self.stored.host:
+                assert self.stored.has_claim
             case ev.StartGuest(epoch):
                 assert process.fenced, "started without proof"
                 assert self.stored.promoted, "the term is not stored"
@@ -530,9 +529,7 @@ class Model(RuleBasedStateMachine):
     def only_copy_until_guest_runs(self) -> None:
         if hasattr(self, "process"):
             process = self.process
-            awaits_fence = (
-                process.machine.state is SecondaryState.FAILED and process.replica is not None and process.unreachable
-            )
+            awaits_fence = process.blocked and process.replica is not None and process.unreachable
             assert process.machine.has_only_copy == (process.owed or awaits_fence)
 
     @invariant()
@@ -559,7 +556,6 @@ class ColoModel(Model):
         super().__init__()
         self.reached, self.disks = reached, disks
         self.attempt = 0
-        self.override_covers_loss = False  # of the last RequireOverride
 
     def stand_by(self) -> None:
         self.vm = VmModel(self.process.machine, self.feed, self.reached, disks=self.disks)
@@ -582,7 +578,7 @@ class ColoModel(Model):
         else:
             self.vm.finish_job(good=what == "job")
 
-    @rule(jobs=st.integers(0, 3), noticed=st.booleans())
+    @rule(jobs=st.integers(0, 4), noticed=st.booleans())
     def vm_ends_during_failover(self, jobs: int, noticed: bool) -> None:
         self.timeout(2 * RESTART)
         for _ in range(jobs):
@@ -592,12 +588,8 @@ class ColoModel(Model):
 
     def complete(self, job: ev.Instruction, good: bool, view: tuple[bool | None, bool | None], another: bool) -> None:
         process, vm = self.process, self.vm
-        if isinstance(job, ev.RequireOverride) and good:
-            vm.loss_accepted = self.override_covers_loss
-        if isinstance(job, ev.RequireOverride) and process.fenced:
-            self.feed(ev.FenceDone(job.attempt, FenceResult(good, "so"), self.now, no_override=not good))
-        elif isinstance(job, ev.StoreTerm) and not vm.flush(job):
-            self.feed(ev.TermFailed("the VM has ended", self.now))
+        if isinstance(job, ev.StoreClaim) and not vm.flush(job):
+            self.feed(ev.RecordFailed(job, "the VM has ended", self.now))
         elif isinstance(job, ev.StartGuest) and vm.loses_memory(job):
             process.replica, process.owed = None, False
             lost = vm_lost_in_promotion("it has crashed")
@@ -609,6 +601,8 @@ class ColoModel(Model):
             super().complete(job, good, view, another)
 
     def feed(self, event: ev.SecondaryEvent) -> None:
+        if isinstance(event, ev.OverrideRequested) and self.process.machine.can_force:
+            self.vm.loss_accepted = self.vm.loss_reported
         super().feed(event)
         self.vm.follow()
 
@@ -616,19 +610,16 @@ class ColoModel(Model):
         process = self.process
         if isinstance(step, ev.SendOutputAck):
             assert not any((process.needs_resync, process.invalidated, process.fencing, process.fenced))
-        if isinstance(step, ev.StoreTerm) and step.handover is not None:
+        if isinstance(step, ev.StoreClaim) and step.handover:
             self.vm.supersede()  # the primary has paused the guest at that checkpoint
-        if isinstance(step, ev.RequireOverride):
-            self.override_covers_loss = self.vm.loss_reported and bool(step.defects)
         self.vm.check(step)
-        if not (isinstance(step, ev.RequireOverride) and process.fenced and self.vm.loss_reported):
-            super().check(step)
+        super().check(step)
 
 
 @pytest.mark.parametrize("noticed", [True, False])
-@pytest.mark.parametrize("jobs", range(4))
+@pytest.mark.parametrize("jobs", range(5))
 def test_vm_ending_at_each_failover_step_starts_checkpoint_only_before_merge(jobs: int, noticed: bool) -> None:
-    """The jobs are the probe, the fence, and the merge with the term. The model's operator forces every failover."""
+    """The jobs are the probe, the fence, the merge with the claim, and the term. The operator forces every failover."""
     model = ColoModel(Counter())
     model.begin()
     model.vm_ends_during_failover(jobs, noticed)

@@ -15,6 +15,8 @@ from tests.support.rigs.secondary_machine import (
     NOT_FENCED,
     SECOND,
     active,
+    claimed,
+    claiming,
     feed,
     fencing,
     final,
@@ -59,12 +61,12 @@ def test_hello_below_the_stored_term_continues_in_a_later_one() -> None:
     assert of_kind(ev.SendHelloAck, feed(secondary, hello(2, 5, stored_term=3, has_newer_data=True)))
 
 
-@pytest.mark.parametrize("start", [in_standby, promoting])
+@pytest.mark.parametrize("start", [in_standby, claiming, claimed, promoting])
 def test_evict_replica_in_use_is_ignored(start: Callable[[], SecondaryMachine]) -> None:
     secondary = start()
     assert not secondary.evictable
     assert feed(secondary, EVICT) == []
-    assert secondary.has_replica or state(secondary) is SecondaryState.PROMOTING
+    assert secondary.has_replica
 
 
 @pytest.mark.parametrize("fence", ["failed before", "fails after", "succeeds after"])
@@ -78,7 +80,7 @@ def test_evict_after_the_primary_is_lost_never_starts_the_replica(fence: str) ->
     if fence != "failed before":
         later.insert(0, ev.FenceDone(2, FENCED if fence == "succeeds after" else NOT_FENCED, 0))
     steps = [step for event in later for step in feed(secondary, event)]
-    assert not [step for step in steps if isinstance(step, ev.FencePeer | ev.StoreTerm | ev.StartGuest)]
+    assert not [step for step in steps if isinstance(step, ev.FencePeer | ev.StoreClaim | ev.StartGuest)]
     assert (state(secondary), secondary.has_replica, secondary.has_only_copy) == (
         SecondaryState.INVALIDATED,
         False,

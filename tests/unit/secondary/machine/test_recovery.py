@@ -8,7 +8,7 @@ import pytest
 
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.term import Cause, TermRecord, host_id
-from checkpointd.secondary.machine import ClusterMachine, SecondaryMachine, recovery
+from checkpointd.secondary.machine import SecondaryMachine, recovery
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
@@ -20,7 +20,7 @@ from tests.support.rigs.secondary_machine import POLICY, UUID, committed, feed, 
 CAUSE = Problem("internal-error", "A bug.")
 PAIR = Ownership(UUID).in_term(1)
 FENCING = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.FENCING, "boot"))
-FENCED = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.FEEDING, "boot"))
+FENCED = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.FEEDING, "boot", "it is off"))
 PAIRED = TermRecord(1, host_id("key"), "b", Cause.STANDBY)
 STANDBY = Ownership(UUID).adopted_in_cluster("b", PAIRED, None)
 CLAIMED = STANDBY.claimed(1, 1)
@@ -35,11 +35,7 @@ def standby(*events: ev.SecondaryEvent) -> SecondaryMachine:
 
 
 def successor(failed: SecondaryMachine, record: Ownership) -> SecondaryMachine:
-    machine = (
-        ClusterMachine(POLICY, record)
-        if record.arbiter is ArbiterKind.CLUSTER
-        else SecondaryMachine(POLICY, record, record.failover)
-    )
+    machine = SecondaryMachine(POLICY, record)
     machine.inherit(failed, record, CAUSE)
     return machine
 
@@ -78,7 +74,7 @@ def test_record_decides_about_replica_and_output(
 def test_successor_of_undecided_failover_neither_acks_nor_fences_nor_claims(record: Ownership) -> None:
     machine = successor(standby(), record)
     events = (final(2), timeout(), timeout(), ev.ClaimRequested(1))
-    assert {type(step) for event in events for step in machine.handle(event)} <= {ev.Alarm, ev.RequireOverride}
+    assert {type(step) for event in events for step in machine.handle(event)} <= {ev.Alarm}
     assert machine.can_force
 
 
@@ -94,6 +90,6 @@ def test_successor_of_undecided_failover_neither_acks_nor_fences_nor_claims(reco
 def test_successor_after_fence_keeps_what_clients_may_have_seen(
     events: list[ev.SecondaryEvent], merges: bool, complete: bool
 ) -> None:
-    (step,) = of_kind(ev.StoreTerm, successor(standby(*events), FENCED).handle(timeout()))
-    assert isinstance(step, ev.StoreTerm)
+    (step,) = of_kind(ev.StoreClaim, successor(standby(*events), FENCED).handle(timeout()))
+    assert isinstance(step, ev.StoreClaim)
     assert (step.secondary_vm, step.complete) == (merges, complete)

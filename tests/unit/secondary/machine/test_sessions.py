@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -18,32 +18,36 @@ from tests.support.rigs.secondary_machine import (
     SECOND,
     UUID,
     committed,
+    fail_write,
     feed,
     fencing,
     final,
     hello,
     in_standby,
+    lost_because,
     machine,
     of_kind,
     reason_code,
     refused,
     state,
+    store,
     timeout,
+    win_claim,
 )
 
 
 def test_hello_stores_term_then_starts_sync() -> None:
     secondary = machine()
-    assert secondary.handle(hello()) == [ev.StoreTerm(1, Copy.STALE, 1)]
+    assert secondary.handle(hello()) == [ev.AdoptTerm(1, 1)]
     assert state(secondary) is SecondaryState.WAITING  # nothing before the term is stored
-    assert secondary.handle(ev.TermStored(1, Copy.STALE)) == [ev.BeginSession(1), ev.SendHelloAck(1, 0, None)]
+    assert store(secondary) == [ev.BeginSession(1), ev.SendHelloAck(1, 0, None)]
     assert state(secondary) is SecondaryState.SYNCING
 
 
 def test_hello_term_store_fails_is_refused() -> None:
     secondary = machine()
     secondary.handle(hello())
-    out = secondary.handle(ev.TermFailed("disk full", 0))
+    out = fail_write(secondary)
     assert [type(step) for step in out] == [ev.SendRefused, ev.Alarm]
     assert state(secondary) is SecondaryState.WAITING
     assert of_kind(ev.SendHelloAck, feed(secondary, hello()))
@@ -89,7 +93,7 @@ def test_exit_with_replica_needs_invalidation() -> None:
     secondary = in_standby()
     assert secondary.needs_invalidation
     feed(secondary, timeout())
-    assert state(secondary) is SecondaryState.PROBING
+    assert state(secondary) is SecondaryState.PEER_LOST
     assert secondary.needs_invalidation, "the replica may be the only copy"
     feed(secondary, ev.MessageReceived(1), ev.InvalidateReceived(1, "the secondary is ending"))
     assert not secondary.needs_invalidation
@@ -181,7 +185,7 @@ def test_new_engine_keeps_replica_until_first_commit() -> None:
     feed(secondary, hello(session=2), ev.PartComplete(2, 2, 0, final=False))
     assert state(secondary) is SecondaryState.STANDBY
     feed(secondary, timeout(), ev.ProbeDone(1, DEAD, 0), ev.FenceDone(2, FENCED, 0))
-    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
+    assert feed(secondary, win_claim) == [ev.StartGuest(1)]
 
 
 def test_hello_of_resized_guest_drops_replica() -> None:
@@ -290,7 +294,7 @@ def test_clone_on_other_machine_does_not_replace_only_copy() -> None:
     feed(secondary, timeout())
     assert refused(feed(secondary, hello(session=2, **copy))) == ["busy"]
     feed(secondary, ev.ProbeDone(1, DEAD, 0), ev.FenceDone(2, NOT_FENCED, 0))
-    assert state(secondary) is SecondaryState.FAILED
+    assert lost_because(secondary) == "fence-failed"
     assert refused(feed(secondary, hello(session=2, **copy))) == ["busy"]
     assert secondary.committed == 1
     home = {**copy, "other_machine": False}

@@ -8,10 +8,11 @@ from dataclasses import replace
 import pytest
 
 from checkpointd.ha.fencing.base import FenceResult
+from checkpointd.ha.standby.pair import MAX_STAGED_EPOCHS
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import RETRY_NS, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.machine import MAX_STAGED_EPOCHS, SHUTDOWN_REQUEST_NS
+from checkpointd.secondary.machine.machine import SHUTDOWN_REQUEST_NS
 from checkpointd.util.problem import Problem
 from tests.support.rigs.secondary_machine import (
     DEAD,
@@ -64,7 +65,7 @@ def test_invalidate_while_fence_may_stop_guest_keeps_replica(event: ev.Secondary
     assert feed(secondary, event) == []
     out = feed(secondary, ev.FenceDone(2, FENCED, 0))
     assert not of_kind(ev.DropReplica, out)
-    assert of_kind(ev.StoreTerm, out)
+    assert of_kind(ev.StoreClaim, out)
 
     secondary = fencing()
     out = feed(secondary, event, ev.FenceDone(2, NOT_FENCED, 0))
@@ -100,8 +101,8 @@ def test_hello_during_fence_of_ended_guest_is_answered_after_it(result: FenceRes
     """The guest has powered off and was restarted. Nothing is promoted, but its host may be fenced at any moment."""
     secondary = fencing()
     feed(secondary, ev.EndReceived(1, EndReason.POWEROFF))
-    assert feed(secondary, ev.EngineLostReceived(1, False, "killed", 0)) == []
-    assert feed(secondary, hello(session=2)) == []
+    assert feed(secondary, ev.EngineLostReceived(1, False, "killed", 0)) == [ev.CancelFence()]
+    assert feed(secondary, hello(session=2)) == [ev.CancelFence()]
     out = feed(secondary, ev.FenceDone(2, result, 0))
     assert of_kind(ev.SendHelloAck, out) == [ev.SendHelloAck(2, 0, None)]
     assert state(secondary) is SecondaryState.SYNCING
@@ -110,9 +111,9 @@ def test_hello_during_fence_of_ended_guest_is_answered_after_it(result: FenceRes
 def test_reboot_during_fence_runs_guest_on_one_host() -> None:
     rebooted = hello(session=2, same_guest=False, has_newer_data=True)
     secondary = fencing()
-    assert feed(secondary, REBOOT, rebooted) == []
+    assert feed(secondary, REBOOT, rebooted) == [ev.CancelFence()]
     assert refused(feed(secondary, ev.FenceDone(2, FENCED, 0))) == ["active"]
-    assert state(secondary) is SecondaryState.PROMOTING
+    assert state(secondary) is SecondaryState.CLAIMING
 
     secondary = fencing()
     feed(secondary, REBOOT, rebooted)
@@ -146,7 +147,7 @@ def test_guest_destroyed_by_fence_is_still_promoted() -> None:
     assert feed(secondary, ev.EndReceived(1, EndReason.DESTROYED)) == []
     assert feed(secondary, timeout(RETRY_NS)) == [ev.FencePeer(3)]
     out = feed(secondary, ev.FenceDone(3, FENCED, RETRY_NS))
-    assert of_kind(ev.StoreTerm, out)
+    assert of_kind(ev.StoreClaim, out)
 
 
 def test_end_with_disk_writes_is_confirmed_only_after_flush() -> None:

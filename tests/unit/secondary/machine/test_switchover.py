@@ -15,12 +15,18 @@ from tests.support.rigs.secondary_machine import (
     POLICY,
     RESTART,
     UUID,
+    ahead_ns,
     committed,
+    fail_write,
     feed,
     fencing,
+    hello,
     in_standby,
     of_kind,
+    reason_code,
     state,
+    store,
+    win_claim,
 )
 
 HANDOVER = ev.HandoverReceived(term=1, epoch=1, in_session=True)
@@ -31,18 +37,23 @@ def outcome(secondary: SecondaryMachine, epoch: int = 1) -> HandoverOutcome | No
     return reply.outcome if reply else None
 
 
+def recorded_outcome(record: Ownership, *, guest_here: bool | None = False) -> HandoverOutcome | None:
+    reply = handover.from_record(record, 1, guest_here=guest_here)
+    return reply.outcome if reply else None
+
+
 def start_failed() -> SecondaryMachine:
     secondary = in_standby()
-    feed(secondary, HANDOVER, ev.TermStored(2, Copy.CURRENT), ev.StartFailed("no memory", 0))
+    feed(secondary, HANDOVER, win_claim, ev.StartFailed("no memory", 0))
     assert state(secondary) is SecondaryState.FAILED
     return secondary
 
 
 def test_handover_promotes_without_a_fence_and_is_running_only_after_the_start() -> None:
     secondary = in_standby()
-    assert feed(secondary, HANDOVER) == [ev.StoreTerm(2, Copy.CURRENT, 2, handover=1)]
+    assert feed(secondary, HANDOVER) == [ev.StoreClaim(1, 1, 2, handover=True, proof="its primary has handed it over")]
     assert feed(secondary, HANDOVER) == []
-    assert feed(secondary, ev.TermStored(2, Copy.CURRENT)) == [ev.StartGuest(1)]
+    assert feed(secondary, win_claim) == [ev.StartGuest(1)]
     assert outcome(secondary) is HandoverOutcome.PENDING
     feed(secondary, ev.GuestStarted(7))
     assert outcome(secondary) is HandoverOutcome.RUNNING
@@ -53,7 +64,7 @@ def test_handover_waits_for_the_commit_and_audit_of_its_epoch(audit_fails: bool)
     secondary = in_standby(pending=True)
     assert feed(secondary, replace(HANDOVER, epoch=2), ev.MessageReceived(1)) == []
     steps = feed(secondary, committed(2, *[7] * audit_fails))
-    assert bool(of_kind(ev.StoreTerm, steps)) != audit_fails
+    assert bool(of_kind(ev.StoreClaim, steps)) != audit_fails
     assert outcome(secondary, 2) is (None if audit_fails else HandoverOutcome.PENDING)
 
 
@@ -67,40 +78,77 @@ def test_handover_of_another_epoch_or_session_changes_nothing(event: ev.Handover
 def test_handover_promotes_a_replica_whose_engine_was_lost_for_long() -> None:
     secondary = in_standby()
     feed(secondary, *(ev.EngineLostReceived(1, True, "killed", now) for now in (0, 5 * RESTART)))
-    assert secondary.peer.ahead_ns
-    assert of_kind(ev.StoreTerm, feed(secondary, HANDOVER))
+    assert ahead_ns(secondary)
+    assert of_kind(ev.StoreClaim, feed(secondary, HANDOVER))
 
 
 def test_handover_during_a_fence_takes_effect_after_the_fence_has_failed() -> None:
     secondary = fencing()
     assert feed(secondary, HANDOVER) == []
     assert outcome(secondary) is HandoverOutcome.PENDING
-    assert of_kind(ev.StoreTerm, feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), HANDOVER))
+    assert of_kind(ev.StoreClaim, feed(secondary, ev.FenceDone(2, NOT_FENCED, 0), HANDOVER))
 
 
 def test_failed_start_is_relinquished_and_not_retried_meanwhile() -> None:
     secondary = start_failed()
-    assert feed(secondary, HANDOVER) == [ev.Relinquish(1, 1)]
+    assert feed(secondary, HANDOVER) == [ev.CancelPromotion(1, 1)]
     assert feed(secondary, ev.Tick(RESTART, 0)) == []
     assert outcome(secondary) is HandoverOutcome.PENDING
-    assert of_kind(ev.DropReplica, feed(secondary, ev.RelinquishDone(True, 0)))
+    assert of_kind(ev.DropReplica, store(secondary))
     assert outcome(secondary) is None
+    assert recorded_outcome(secondary.record) is HandoverOutcome.PENDING
+    assert feed(secondary, hello(2, term=3)) == []
+    store(secondary)
+    assert recorded_outcome(secondary.record) is HandoverOutcome.DECLINED
+    assert (secondary.term, reason_code(secondary)) == (3, "relinquished")
+
+
+def test_unsynced_cancellation_is_completed_without_the_primary() -> None:
+    secondary = start_failed()
+    feed(secondary, HANDOVER)
+    failed = ev.RecordFailed(ev.CancelPromotion(1, 1), "I/O error", 0, secondary.record.promotion_cancelled())
+    assert of_kind(ev.DropReplica, feed(secondary, failed))
+    feed(secondary, fail_write, ev.Tick(RESTART, 0), store)
+    assert recorded_outcome(secondary.record) is HandoverOutcome.DECLINED
+
+
+def test_restart_after_cancellation_completes_the_relinquish() -> None:
+    secondary = SecondaryMachine(POLICY, start_failed().record.promotion_cancelled())
+    feed(secondary, ev.Tick(0, 0), store)
+    assert recorded_outcome(secondary.record) is HandoverOutcome.DECLINED
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_failed_claim_is_declined_unless_it_has_replaced_the_record(replaced: bool) -> None:
+    secondary = in_standby()
+    (claim,) = feed(secondary, HANDOVER)
+    assert isinstance(claim, ev.StoreClaim)
+    record = claim.apply(secondary.record, "boot") if replaced else secondary.record.outdated()
+    (cancel,) = feed(secondary, fail_write, HANDOVER)
+    assert isinstance(cancel, ev.CancelPromotion)
+    retry = feed(secondary, ev.RecordStored(cancel, cancel.apply(record, "boot")), ev.Tick(RESTART, 0))
+    assert retry == [claim] * replaced
+    expected = HandoverOutcome.PENDING if replaced else HandoverOutcome.DECLINED
+    assert (outcome(secondary) or recorded_outcome(record)) is expected
 
 
 def test_guest_that_may_have_run_is_started_again_and_never_declined() -> None:
     secondary = start_failed()
-    assert feed(secondary, HANDOVER, ev.RelinquishDone(False, 0), HANDOVER) == []
+    record, cancel = secondary.record, ev.CancelPromotion(1, 1)
+    assert record.failover is not None
+    ran = replace(record, failover=replace(record.failover, phase=FailoverPhase.FINISHED))
+    assert feed(secondary, HANDOVER, ev.RecordStored(cancel, cancel.apply(ran, "boot")), HANDOVER) == []
     assert outcome(secondary) is HandoverOutcome.PENDING
     assert feed(secondary, ev.Tick(RESTART, 0)) == [ev.StartGuest(1)]
 
 
 def test_restarted_secondary_with_a_stored_term_is_pending_until_it_has_relinquished() -> None:
     failover = FailoverRecord(UUID, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "", handover=True)
-    secondary = SecondaryMachine(POLICY, Ownership(UUID, 2, promoted=True, failover=failover), failover)
+    secondary = SecondaryMachine(POLICY, Ownership(UUID, 2, promoted=True, failover=failover))
     repeated = replace(HANDOVER, in_session=False)
     assert feed(secondary, ev.Tick(0, 0), repeated) == []
     assert outcome(secondary) is HandoverOutcome.PENDING
-    assert feed(secondary, ev.StartFailed("the epoch is lost", 0), repeated) == [ev.Relinquish(1, 1)]
+    assert feed(secondary, ev.StartFailed("the epoch is lost", 0), repeated) == [ev.CancelPromotion(1, 1)]
 
 
 @pytest.mark.parametrize(
@@ -119,4 +167,4 @@ def test_restarted_secondary_with_a_stored_term_is_pending_until_it_has_relinqui
 def test_reply_from_the_record_needs_proof(
     term: int, copy: Copy, guest_here: bool | None, expected: HandoverOutcome
 ) -> None:
-    assert handover.from_record(Ownership(UUID, term, copy=copy), 1, guest_here=guest_here).outcome is expected
+    assert recorded_outcome(Ownership(UUID, term, copy=copy), guest_here=guest_here) is expected

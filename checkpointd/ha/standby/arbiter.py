@@ -1,0 +1,322 @@
+"""The interface between the secondary's state machine and the arbiter that decides its failover. Pure.
+
+                    events, each with a Standby
+    state machine ──────────────────────────────► arbiter     pair.py: the proof is a fence or a handover
+                  ◄──────────────────────────────             cluster.py: the agent's compare-and-swap
+                    Hold, Resume, Claim, the next record
+
+A hold is reversible, and a claim is final. Times are in nanoseconds of the driver's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import NamedTuple, Protocol
+
+from checkpointd.daemon.states import SecondaryState
+from checkpointd.ha.fencing.base import FenceResult, HostProbe
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.record_writes import AdoptRecord, CancelPromotion
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import HandoverReply
+
+# ns; retry interval after a failure to fence, write the record or start the guest. The guest is down meanwhile, but
+# shorter intervals would overload a failing toolstack.
+RETRY_NS = 1_000_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverPolicy:
+    # How long to wait for a new engine while the host is up and the guest is stalled. Also how far a guest may run
+    # ahead of the replica before a failover needs an operator.
+    engine_restart_ns: int
+    late_fence_ns: int  # for how long a fence that has failed may still take effect
+
+
+class Sender(NamedTuple):
+    """The engine or start gate that has sent a request."""
+
+    arbiter: ArbiterKind
+    key: str  # of its host, authenticated
+    term: int
+
+
+class Standby(NamedTuple):
+    """What the state machine reports to its arbiter."""
+
+    state: SecondaryState
+    record: Ownership  # the last one that the machine has stored or obeyed
+    epoch: int | None  # the last acked one; None: there is no replica
+    settled: bool  # every acked epoch is committed and audited, and no write of the record is in progress or delayed
+    handed_over: bool  # the primary has paused the guest at `epoch`
+    defect: Problem | None  # why only an operator may promote the replica
+    overridden: bool  # an operator has run `failover --force` since the primary's last message and the last defect
+    # As in the secondary's PeerState.
+    unreachable_ns: int
+    last_contact_ns: int
+    engine_reported_lost: bool
+    host_reported_lost: bool
+
+
+# ---------------------------------------------------------------- events from the driver
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """Sent several times a second."""
+
+    now_ns: int
+    unreachable_ns: int  # time since the primary's last message; 0 within the peer timeout
+    neighbours_ns: int | None = None  # the last message of another guest's engine on that host; None: all timed out
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeDone:
+    attempt: int
+    view: HostProbe
+    now_ns: int
+    # The age of the latest message of another guest's engine on that host, as a share of that engine's peer timeout.
+    neighbour_age: Fraction | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FenceDone:
+    attempt: int
+    result: FenceResult
+    now_ns: int
+    cancelled: bool = False  # nothing was done, because CancelFence came first
+
+
+@dataclass(frozen=True, slots=True)
+class RecordLoaded:
+    """The current record, which another process may have changed. Sent before each HELLO and at each command."""
+
+    record: Ownership = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRequested:
+    """The agent has quorum, and would replace the record of `term`."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class BootPermitted:
+    """A start gate is about to get the reply that there is no replica."""
+
+    sender: Sender
+
+
+DriverEvent = Tick | ProbeDone | FenceDone | RecordLoaded | ClaimRequested | BootPermitted
+
+# ---------------------------------------------------------------- events from the state machine
+
+
+@dataclass(frozen=True, slots=True)
+class SessionStarted:
+    """A new engine has the session. Any replica is from its predecessor."""
+
+
+@dataclass(frozen=True, slots=True)
+class EpochCommitted:
+    epoch: int
+    of_session: bool  # otherwise an earlier engine has sent it
+
+
+@dataclass(frozen=True, slots=True)
+class EngineAlive:
+    """An engine has sent a message. Unless the machine is held, it returns to `standby`."""
+
+    sent_replica: bool  # the committed epoch is from this engine
+
+
+@dataclass(frozen=True, slots=True)
+class EngineLost:
+    """The supervisor has reported the session's engine lost. `Standby.engine_reported_lost`: not for the first time."""
+
+    reason: Problem
+    running: bool  # the guest runs with its output blocked; otherwise it is stalled
+    now_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class ContactDuringHold:
+    new_engine: bool  # a new HELLO from the primary's host; otherwise a message of the session
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaDropped:
+    evicted: bool = False  # by an operator, who thereby abandons the failover
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaSuspect:
+    """After an internal error, the machine has entered `peer-lost` with a replica that may be corrupt."""
+
+    fence_begun: bool = False  # by the machine that this one replaces, with an unknown result
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchoverFailed:
+    """The primary has repeated its HANDOVER, so it can still resume the guest that could not be started here."""
+
+    term: int
+    epoch: int
+
+
+ArbiterEvent = (
+    DriverEvent
+    | SessionStarted
+    | EpochCommitted
+    | EngineAlive
+    | EngineLost
+    | ContactDuringHold
+    | ReplicaDropped
+    | ReplicaSuspect
+    | SwitchoverFailed
+)
+
+# ---------------------------------------------------------------- commands to the state machine
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitEngine:
+    """Enter `engine-lost`: the primary's host is up, so a new engine may start."""
+
+    reason: Problem
+
+
+@dataclass(frozen=True, slots=True)
+class DeclareLost:
+    """Enter `peer-lost`, in which epochs are not acknowledged. A message from the primary ends that state."""
+
+    reason: Problem
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """Until Resume or Claim, stay in `peer-lost`, and defer every request that would let the old guest continue."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """End the hold, and answer the deferred requests."""
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """Never acknowledge again in this term. Commit, sync the disks, and store the claim."""
+
+    reason: Problem
+    proof: str = ""  # that the old guest has stopped; "": the claim may still lose
+    complete: bool = True  # the old guest has not run far beyond the replica
+
+
+@dataclass(frozen=True, slots=True)
+class Obey:
+    """Act on a record that another process has stored."""
+
+    record: Ownership
+
+
+@dataclass(frozen=True, slots=True)
+class Invalidate:
+    """The guest is restarting on its owner: drop what has arrived from its old domain."""
+
+
+# ---------------------------------------------------------------- commands that the machine passes on to its driver
+
+
+@dataclass(frozen=True, slots=True)
+class ProbePeer:
+    """Check whether the primary's host and engine are alive, without changing anything there. Result: ProbeDone."""
+
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class FencePeer:
+    """Store the failover record, and then stop the old guest. Result: FenceDone."""
+
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True)
+class CancelFence:
+    """Do not start the current fence, or kill it. A killed one has failed, and its request may still take effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClearFailoverRecord:
+    """Remove the failover record, because the failover is complete or abandoned."""
+
+
+@dataclass(frozen=True, slots=True)
+class Alarm:
+    problem: Problem
+    with_trace: bool = False  # also log the last events
+
+
+DriverCommand = ProbePeer | FencePeer | CancelFence | ClearFailoverRecord | Alarm
+Command = (
+    AwaitEngine
+    | DeclareLost
+    | Hold
+    | Resume
+    | Claim
+    | Obey
+    | Invalidate
+    | AdoptRecord
+    | CancelPromotion
+    | DriverCommand
+)
+
+
+class StandbyArbiter(Protocol):
+    """Decides for one guest. The static methods need only the record, so they also serve a guest without a machine."""
+
+    needs_fence: bool  # the driver creates a fence for each session, and tests it periodically
+
+    def __init__(self, policy: FailoverPolicy) -> None: ...
+
+    def handle(self, event: ArbiterEvent, standby: Standby) -> list[Command]:
+        """Return the response to an event."""
+
+    def advance(self, standby: Standby) -> list[Command]:
+        """Return the next step that `standby` permits. Called at the end of each of the machine's events."""
+
+    def accepts_override(self, standby: Standby) -> bool:
+        """Return whether `failover --force` would promote the replica."""
+
+    def awaits_primary(self, standby: Standby) -> bool:
+        """Return whether an exit in `engine-lost` or `peer-lost` must wait for INVALIDATE or for the failover."""
+
+    def mutes(self, record: Ownership) -> bool:
+        """Return whether no primary may get any message."""
+
+    def may_have_stopped_guest(self) -> bool:
+        """Return whether the destruction of the old guest may be this arbiter's doing, and not an operator's."""
+
+    def may_yet_stop_guest(self, standby: Standby) -> bool:
+        """Return whether an attempt that has failed may still stop the old guest."""
+
+    @staticmethod
+    def refusal(record: Ownership, sender: Sender) -> Problem | None:
+        """Return why this engine can never have a session. The code is that of the REFUSED message."""
+
+    @staticmethod
+    def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
+        """Return whether to answer this engine's HELLO. `guest_here`: this host has another domain of the guest."""
+
+    @staticmethod
+    def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply | None:
+        """Return the reply to a HANDOVER of `term`, if any, when there is no replica of its epoch. `guest_here`: this
+        host runs the guest, other than in a prepared domain; None: not known.
+        """
+
+    @staticmethod
+    def may_boot(record: Ownership) -> bool:
+        """Return whether the secondary boots the guest from its disks if the promotion finds its memory lost."""

@@ -1,0 +1,114 @@
+"""The cluster's arbiter in the secondary. Pure.
+
+The agent and etcd decide, so this only admits sessions by the stored record and relays the agent. It needs no rule for
+stale replicas: the owner's output stays blocked for as long as a replica of its term can win.
+"""
+
+from __future__ import annotations
+
+from checkpointd.daemon.states import CLAIMS, FOLLOWING, SecondaryState
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby import arbiter as a
+from checkpointd.ha.standby import problems
+from checkpointd.ha.standby.arbiter import Command, FailoverPolicy, Sender, Standby, StandbyArbiter
+from checkpointd.ha.standby.record_writes import AdoptRecord
+from checkpointd.ha.term import Cause, host_id
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.problem import Problem
+
+
+class ClusterArbiter(StandbyArbiter):
+    """*A claim ends all replies*, from its start until a later term as the standby. The old guest may be running, and
+    any reply could unblock output that the promotion rolls back: an ack, and every form of "no replica".
+    """
+
+    needs_fence = False
+
+    def __init__(self, policy: FailoverPolicy) -> None:
+        self._engine_restart_ns = policy.engine_restart_ns
+        self._engine_lost_ns = 0  # when the supervisor first reported the session's engine lost
+        self._claimed_term: int | None = None  # also if the claim's write has failed: it may have replaced the record
+
+    def handle(self, event: a.ArbiterEvent, standby: Standby) -> list[Command]:
+        state = standby.state
+        match event:
+            case a.Tick(now_ns, unreachable_ns) if state in (SecondaryState.STANDBY, SecondaryState.ENGINE_LOST):
+                if unreachable_ns:
+                    return [a.DeclareLost(problems.OWNER_UNREACHABLE)]
+                if state is SecondaryState.ENGINE_LOST and now_ns - self._engine_lost_ns >= self._engine_restart_ns:
+                    return [a.DeclareLost(problems.ENGINE_NOT_RESTARTED)]
+            case a.EngineLost(reason, _, now_ns):
+                if first_report := not standby.engine_reported_lost:
+                    self._engine_lost_ns = now_ns
+                # The first report also ends `peer-lost`: the host is up after all, so its agent gets a chance.
+                if state in FOLLOWING and (first_report or state is not SecondaryState.PEER_LOST):
+                    return [a.AwaitEngine(reason)]
+            case a.RecordLoaded(record):
+                return [a.Obey(record)]
+            case a.ClaimRequested(term) if state is SecondaryState.PEER_LOST:
+                if term == standby.record.term and not standby.defect:
+                    return self._claim(standby)
+            case a.BootPermitted(sender) if state is SecondaryState.SYNCING and self.admits(standby.record, sender):
+                return [a.Invalidate()]  # frames of the old domain may still be in flight
+        return []
+
+    def advance(self, standby: Standby) -> list[Command]:
+        state, record = standby.state, standby.record
+        if standby.handed_over and not standby.defect and state in (SecondaryState.SYNCING, *FOLLOWING):
+            return self._claim(standby)
+        if state is SecondaryState.PEER_LOST and standby.overridden:
+            return self._claim(standby)
+        if state is SecondaryState.PEER_LOST and standby.defect:
+            return [a.DeclareLost(standby.defect)]
+        if state is SecondaryState.CLAIMED and standby.overridden and standby.settled:
+            return [AdoptRecord(record.term, record.override_record())]
+        return []
+
+    def _claim(self, standby: Standby) -> list[Command]:
+        self._claimed_term = standby.record.term
+        return [a.Claim(problems.CLAIMING)]
+
+    def accepts_override(self, standby: Standby) -> bool:
+        return standby.state in (SecondaryState.PEER_LOST, *CLAIMS)
+
+    def awaits_primary(self, standby: Standby) -> bool:
+        """The owner's agent removes a standby that has exited."""
+        return False
+
+    def mutes(self, record: Ownership) -> bool:
+        return not record.is_standby or record.has_claim or record.term == self._claimed_term
+
+    def may_have_stopped_guest(self) -> bool:
+        return False
+
+    def may_yet_stop_guest(self, standby: Standby) -> bool:
+        return False
+
+    @staticmethod
+    def refusal(record: Ownership, sender: Sender) -> Problem | None:
+        if sender.arbiter is ArbiterKind.CLUSTER:
+            return None
+        name = record.display_name
+        return Problem(
+            "managed",
+            f"{name} belongs to the cluster of the secondary's host.",
+            f"To protect it in a pair, run `checkpointd unprotect {name}` first.",
+        )
+
+    @staticmethod
+    def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
+        """Only the owner in the adopted term. An early HELLO is repeated until this host has adopted its term and
+        destroyed its stale domain. The sender's agent stops an obsolete engine.
+        """
+        if sender.arbiter is not ArbiterKind.CLUSTER or guest_here or record.has_claim or not record.is_standby:
+            return False
+        return (host_id(sender.key), sender.term) == (record.owner, record.term)
+
+    @staticmethod
+    def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> None:
+        """The next record is the reply."""
+
+    @staticmethod
+    def may_boot(record: Ownership) -> bool:
+        """Otherwise the agent decides: it relinquishes the guest if the former owner still has its memory."""
+        return record.cause is Cause.FORCED

@@ -1,0 +1,106 @@
+"""The stale-replica rule: how far the guest on the primary's host (the old guest) has run beyond the replica. Pure."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from checkpointd.daemon.states import SecondaryState
+from checkpointd.ha.standby.arbiter import Standby
+
+# ns; once the primary has been unreachable for this long, a failover needs an operator. Fencing may have failed because
+# of a network partition while the guest kept running. A failover after the repair would lose all of that time.
+MAX_UNREACHABLE_NS = 600_000_000_000
+
+
+class OldGuestStatus(Enum):
+    """Whether the old guest runs while its engine is lost."""
+
+    UNKNOWN = auto()
+    RUNNING = auto()  # as reported by the supervisor, or assumed because the host is up
+    STALLED = auto()
+
+
+class OldGuest:
+    """Tracks how long the old guest has stalled, and how far it is ahead of the replica."""
+
+    def __init__(self, engine_restart_ns: int) -> None:
+        self.status = OldGuestStatus.UNKNOWN
+        self._restart_ns = engine_restart_ns
+        self._lost_ns = 0  # when an engine was last lost
+        self._ran_until_ns = 0  # the guest is known to have run until then
+        self._outdated_ns: int | None = None  # when the replica's engine was lost or replaced; None: it was not
+
+    def ahead_ns(self, standby: Standby) -> int:
+        """Return the minimum time that the guest has run, or may have run, after the replica's epoch. 0 if that is
+        short enough for an automatic failover.
+        """
+        known_ns = 0 if self._outdated_ns is None else self._ran_until_ns - self._outdated_ns
+        # A constant, so that all retries raise the same alarm.
+        assumed_ns = MAX_UNREACHABLE_NS if standby.unreachable_ns > MAX_UNREACHABLE_NS else 0
+        ahead_ns = max(known_ns, assumed_ns)
+        return ahead_ns if ahead_ns > self._restart_ns else 0
+
+    def restart_timed_out(self, now_ns: int) -> bool:
+        """Return whether the guest has stalled beyond --engine-restart-timeout. A running guest never times out."""
+        return self.status is not OldGuestStatus.RUNNING and now_ns - self._ran_until_ns >= self._restart_ns
+
+    def tick(self, now_ns: int, standby: Standby) -> None:
+        if standby.unreachable_ns and self.status is OldGuestStatus.RUNNING:
+            self.status = OldGuestStatus.UNKNOWN
+        if not standby.unreachable_ns and not _is_engine_lost(standby):
+            self._ran_until_ns = now_ns
+
+    def on_engine_reported_lost(self, now_ns: int, standby: Standby, *, running: bool) -> None:
+        """Record the supervisor's report. `running`: the guest runs with its output blocked."""
+        if not _is_engine_lost(standby):
+            self.on_engine_detached(now_ns)
+        if running:
+            self._ran_until_ns = now_ns
+        self.status = OldGuestStatus.RUNNING if running else OldGuestStatus.STALLED
+
+    def on_engine_detached(self, now_ns: int) -> None:
+        """Record that the guest exists and has no engine."""
+        self.on_engine_lost(now_ns)
+        self._ran_until_ns = now_ns
+
+    def on_engine_lost(self, now_ns: int) -> None:
+        """Record the loss of the engine. The replica is outdated from now on."""
+        self._lost_ns = now_ns
+        self._outdate(now_ns)
+
+    def on_other_engine_attached(self, now_ns: int, standby: Standby) -> None:
+        """Record that a probe found another engine, under which the guest has run since the last contact."""
+        self._ran_until_ns = now_ns
+        self._outdate(standby.last_contact_ns)
+
+    def on_session_started(self, standby: Standby) -> None:
+        if standby.epoch is not None:
+            self._outdate(standby.last_contact_ns)
+
+    def on_engine_alive(self, *, sent_replica: bool) -> None:
+        """The replica is current if its own engine is alive after all, unless the guest has run far ahead."""
+        self.status = OldGuestStatus.UNKNOWN
+        outdated_ns = self._outdated_ns
+        if sent_replica and outdated_ns is not None and self._ran_until_ns - outdated_ns <= self._restart_ns:
+            self._outdated_ns = None
+
+    def on_commit(self, standby: Standby) -> None:
+        """Record the commit of an epoch of the session. The replica is then current, unless the engine is lost."""
+        # In the states after `engine-lost`, the loss shows only in that no message has arrived since.
+        lost = _is_engine_lost(standby) or self._lost_ns > standby.last_contact_ns
+        self._outdated_ns = self._lost_ns if lost else None
+
+    def assume_running(self, neighbours_ns: int, standby: Standby) -> None:
+        """Assume that the guest runs, because another guest's engine on its host was reachable at `neighbours_ns`."""
+        self.status = OldGuestStatus.RUNNING
+        self._ran_until_ns = max(self._ran_until_ns, neighbours_ns)
+        if self._outdated_ns is not None:  # the guest may have run since the last contact, not only since a probe
+            self._outdated_ns = min(self._outdated_ns, standby.last_contact_ns)
+
+    def _outdate(self, since_ns: int) -> None:
+        if self._outdated_ns is None:
+            self._outdated_ns = since_ns
+
+
+def _is_engine_lost(standby: Standby) -> bool:
+    return standby.engine_reported_lost or standby.state is SecondaryState.ENGINE_LOST

@@ -1,0 +1,304 @@
+"""The pair's arbiter in the secondary: it proves that the old guest has stopped, and issues the next record. Pure.
+
+    timeout ─► probe ─► hold ─► fence ─► claim ─► adopt the next record
+                 │                │        ▲
+                 ▼                ▼        └── a handover, or `failover --force`
+       wait for an engine    resume, and retry
+
+A fence can fail, and the session then continues. So the claim, which is final, follows the proof.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from fractions import Fraction
+
+from checkpointd.daemon.states import CLAIMS, FOLLOWING, SecondaryState
+from checkpointd.ha.failover_log import PROOF_KEPT
+from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.standby import arbiter as a
+from checkpointd.ha.standby import problems
+from checkpointd.ha.standby.arbiter import RETRY_NS, Command, FailoverPolicy, Sender, Standby, StandbyArbiter
+from checkpointd.ha.standby.old_guest import OldGuest, OldGuestStatus
+from checkpointd.ha.standby.record_writes import AdoptRecord, CancelPromotion
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import HandoverOutcome, HandoverReply
+
+# Exceeds the epochs that can be staged before a fence and arrive after it (CHECKPOINT_BUFFERS). One more proves that
+# the guest has survived.
+MAX_STAGED_EPOCHS = 16
+# When a host is lost, its engines' last heartbeats are at most a third of the peer timeout apart. So when one engine
+# times out, only a neighbour's heartbeat within this share of the timeout proves that the host is up.
+NEIGHBOUR_PROOF_AGE = Fraction(2, 3)
+
+
+class FenceStep(Enum):
+    NONE = auto()
+    PROBING = auto()  # a ProbePeer is in progress
+    DUE = auto()  # fence once the standby is settled: an audit may fail, or a HELLO's term may supersede the replica
+    FENCING = auto()  # a FencePeer is in progress, even if the guest has ended since
+    BLOCKED = auto()  # the fence has failed, or the replica needs `failover --force`
+
+
+class PairArbiter(StandbyArbiter):
+    """Enforces these invariants (docs/design/invariants.md):
+
+    4. *One running guest.* A claim needs a successful fence, a handover or an operator's override.
+    9. *Only a timeout* starts a failover. While the supervisor is reachable, a lost engine is awaited: indefinitely if
+       the guest keeps running. Once the guest has run beyond --engine-restart-timeout, the replica is stale and needs
+       an override, until the next engine's first epoch is committed.
+    """
+
+    needs_fence = True
+
+    def __init__(self, policy: FailoverPolicy) -> None:
+        self.step = FenceStep.NONE
+        self.attempt = 0  # number of the last probe or fence; results of earlier ones are ignored
+        self.old_guest = OldGuest(policy.engine_restart_ns)
+        self._late_fence_ns = policy.late_fence_ns
+        self._retry_ns = 0  # of a fence that has failed
+        self._last_failure: Problem | None = None  # suppresses repeated alarms; cleared by the next commit
+        self._fence_withheld = False  # the engine restart has timed out, but the host is spared for its other guests
+        self._fences_unreachable = False  # the session had timed out when the current fence began
+        # The replica's epoch at the last fence of this session that may have stopped the old guest, without proof.
+        # None: there was no such fence, or the guest is known to have survived it.
+        self._unproven_fence_epoch: int | None = None
+        self._late_fence_until_ns: int | None = None  # until then, a failed fence may still stop the old host
+        self._cancelled_term: int | None = None  # of the last CancelPromotion; if it fails, only the start is retried
+
+    def handle(self, event: a.ArbiterEvent, standby: Standby) -> list[Command]:
+        match event:
+            case a.Tick():
+                return self._on_tick(event, standby)
+            case a.EngineAlive(sent_replica):
+                self.old_guest.on_engine_alive(sent_replica=sent_replica)
+                if standby.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST):
+                    return self._cancel_failover()
+            case a.EpochCommitted():
+                self._on_commit(event, standby)
+            case a.SessionStarted():
+                self.old_guest.on_session_started(standby)
+                self._unproven_fence_epoch = None
+            case a.EngineLost():
+                return self._on_engine_lost(event, standby)
+            case a.ProbeDone(attempt) if (self.step, self.attempt) == (FenceStep.PROBING, attempt):
+                return self._on_probe_done(event, standby)
+            case a.FenceDone(attempt) if (self.step, self.attempt) == (FenceStep.FENCING, attempt):
+                return self._on_fence_done(event, standby)
+            case a.ContactDuringHold(new_engine) if new_engine or self._fences_unreachable:
+                return [a.CancelFence()]  # but not for a supervisor that keeps reporting a stalled guest
+            case a.ReplicaDropped(evicted):
+                commands = self._cancel_failover()
+                return [a.ClearFailoverRecord()] if evicted else commands
+            case a.ReplicaSuspect(fence_begun) if self.step is not FenceStep.FENCING:
+                self.step, self._retry_ns = FenceStep.BLOCKED, 0
+                if fence_begun:
+                    self._unproven_fence_epoch = standby.epoch
+            case a.SwitchoverFailed(term, epoch) if self._cancelled_term != standby.record.term:
+                self._cancelled_term = standby.record.term
+                return [CancelPromotion(term, epoch)]
+        return []
+
+    def advance(self, standby: Standby) -> list[Command]:
+        record = standby.record
+        if not standby.settled or self.step is FenceStep.FENCING:
+            return []
+        if record.is_promotion_cancelled:
+            return [AdoptRecord(record.term, record.relinquish_record())]
+        if standby.state is SecondaryState.CLAIMED and (standby.overridden or not standby.defect):
+            return [AdoptRecord(record.term, record.claim_record())]  # the claim has its proof, so it has won
+        if standby.handed_over and standby.state in FOLLOWING and not standby.defect:
+            # The old guest is paused at the replica's epoch, however long it has had no engine.
+            return self._claim(problems.HANDED_OVER, "its primary has handed it over", complete=True)
+        return self._fence(standby) if self.step is FenceStep.DUE else []
+
+    # ------------------------------------------------------------ the primary is reachable
+
+    def _on_commit(self, event: a.EpochCommitted, standby: Standby) -> None:
+        if event.of_session:
+            self.old_guest.on_commit(standby)
+        self._last_failure = None
+        if self._unproven_fence_epoch is not None and event.epoch > self._unproven_fence_epoch + MAX_STAGED_EPOCHS:
+            self._unproven_fence_epoch = None
+
+    def _cancel_failover(self) -> list[Command]:
+        """Also remove the failover record of a failed fence. A fence in progress ends only with its FenceDone."""
+        if self.step is FenceStep.FENCING:
+            return []
+        self.step = FenceStep.NONE
+        return [a.ClearFailoverRecord()] if self.may_have_stopped_guest() else []
+
+    # ------------------------------------------------------------ the primary or its engine is lost
+
+    def _on_tick(self, tick: a.Tick, standby: Standby) -> list[Command]:
+        self.old_guest.tick(tick.now_ns, standby)
+        was_withheld, self._fence_withheld = self._fence_withheld, False
+        if not (standby.unreachable_ns or standby.engine_reported_lost):
+            return []
+        if standby.state is SecondaryState.STANDBY and standby.unreachable_ns:
+            return [a.DeclareLost(problems.PROBING), self._probe()]
+        # The state of one guest never justifies fencing a host from which other guests' heartbeats arrive.
+        has_neighbours = tick.neighbours_ns is not None and not standby.host_reported_lost
+        if has_neighbours and (standby.state is SecondaryState.ENGINE_LOST or self.step is FenceStep.BLOCKED):
+            return self._spare_host(tick, standby, was_withheld=was_withheld) + self._probe_again(standby)
+        if standby.state is SecondaryState.ENGINE_LOST:
+            if not self.old_guest.restart_timed_out(tick.now_ns):
+                return self._probe_again(standby)
+            self.step = FenceStep.DUE
+            return [a.DeclareLost(problems.ENGINE_RESTART_TIMEOUT)]
+        if self.step is FenceStep.BLOCKED and standby.settled and (standby.overridden or tick.now_ns >= self._retry_ns):
+            return self._fence(standby)
+        return []
+
+    def _spare_host(self, tick: a.Tick, standby: Standby, *, was_withheld: bool) -> list[Command]:
+        """Wait instead of fencing, which would stop the host's other guests. If the supervisor is unreachable too and
+        has not reported a stall, the guest may be running. The effect of an earlier failed fence is unknown.
+        """
+        assert tick.neighbours_ns is not None, "a neighbour is reachable"
+        commands: list[Command] = []
+        if self.step is FenceStep.BLOCKED:
+            self.step = FenceStep.NONE
+            self.old_guest.on_engine_lost(standby.last_contact_ns)
+            commands += [a.AwaitEngine(problems.NEIGHBOURS_REACHABLE), a.Alarm(problems.NEIGHBOURS_REACHABLE)]
+        if standby.unreachable_ns and self.old_guest.status is not OldGuestStatus.STALLED:
+            self.old_guest.assume_running(tick.neighbours_ns, standby)
+        self._fence_withheld = self.old_guest.restart_timed_out(tick.now_ns)
+        if self._fence_withheld and not was_withheld:
+            commands.append(a.Alarm(problems.FENCE_WITHHELD))
+        return commands
+
+    def _on_engine_lost(self, event: a.EngineLost, standby: Standby) -> list[Command]:
+        self.old_guest.on_engine_reported_lost(event.now_ns, standby, running=event.running)
+        if standby.state is SecondaryState.ENGINE_LOST:
+            self.step = FenceStep.NONE  # any probe was started because the supervisor was unreachable
+            return [a.AwaitEngine(event.reason)]
+        in_time = standby.state is SecondaryState.PEER_LOST and not self.old_guest.restart_timed_out(event.now_ns)
+        if not (standby.state is SecondaryState.STANDBY or in_time):
+            return []
+        commands = self._cancel_failover()
+        if event.running:  # so no fence has stopped it
+            self._unproven_fence_epoch = None
+        return [*commands, a.AwaitEngine(event.reason)]
+
+    def _probe(self) -> a.ProbePeer:
+        self.step, self.attempt = FenceStep.PROBING, self.attempt + 1
+        return a.ProbePeer(self.attempt)
+
+    def _probe_again(self, standby: Standby) -> list[Command]:
+        return [self._probe()] if standby.unreachable_ns and self.step is not FenceStep.PROBING else []
+
+    def _on_probe_done(self, event: a.ProbeDone, standby: Standby) -> list[Command]:
+        view, first_probe = event.view, standby.state is SecondaryState.PEER_LOST
+        self.step = FenceStep.NONE
+        # If the probe is inconclusive, other guests' heartbeats prove that the host is up. It is then not fenced for
+        # one hung engine or one dead connection. After the first probe, those engines' own timeouts apply.
+        neighbour_alive = (
+            view.alive is None
+            and not (standby.host_reported_lost or standby.overridden)
+            and event.neighbour_age is not None
+            and event.neighbour_age < (NEIGHBOUR_PROOF_AGE if first_probe else 1)
+        )
+        if view.another_engine:
+            self.old_guest.on_other_engine_attached(event.now_ns, standby)
+        engine_gone = neighbour_alive or view.another_engine or (view.alive is True and view.engine_attached is False)
+        if first_probe and engine_gone:
+            self.old_guest.on_engine_detached(event.now_ns)
+            reason = problems.NEIGHBOURS_REACHABLE if neighbour_alive else problems.engine_lost(view.detail)
+            return [a.AwaitEngine(reason), a.Alarm(reason)]
+        if not first_probe and (view.alive or neighbour_alive):
+            return []
+        if standby.overridden and not standby.settled:
+            return []  # probe again: the override may lapse, and the neighbours would then be fenced
+        self.step = FenceStep.DUE
+        return [a.DeclareLost(problems.fencing(view.detail))]
+
+    # ------------------------------------------------------------ the proof
+
+    def _fence(self, standby: Standby) -> list[Command]:
+        """Fence the primary. For a stale or defective replica, stop nothing and wait for an operator's override."""
+        ahead_ns = self.old_guest.ahead_ns(standby)
+        if standby.overridden:
+            proof = "an operator confirmed that the guest no longer runs on the primary's host"
+            return self._claim(problems.fenced(proof), proof, complete=not ahead_ns)
+        if standby.defect or ahead_ns:
+            return self._block(standby.defect or problems.replica_stale(standby.epoch, ahead_ns))
+        self.step, self.attempt = FenceStep.FENCING, self.attempt + 1
+        self._unproven_fence_epoch, self._fences_unreachable = standby.epoch, standby.unreachable_ns > 0
+        return [a.Hold(), a.FencePeer(self.attempt)]
+
+    def _on_fence_done(self, event: a.FenceDone, standby: Standby) -> list[Command]:
+        result = event.result
+        self.step = FenceStep.NONE
+        if standby.state is not SecondaryState.PEER_LOST:  # the guest has ended meanwhile
+            alarms = [a.Alarm(problems.fenced_after_end(result.detail))] if result.fenced else []
+            return [a.ClearFailoverRecord(), *alarms, a.Resume()]
+        if result.fenced:
+            return self._claim(
+                problems.fenced(result.detail), result.detail, complete=not self.old_guest.ahead_ns(standby)
+            )
+        commands: list[Command] = []
+        if event.cancelled:
+            commands.append(a.ClearFailoverRecord())
+            self._unproven_fence_epoch = None
+        else:
+            self._late_fence_until_ns = event.now_ns + self._late_fence_ns
+        self._retry_ns = event.now_ns + RETRY_NS
+        return [*commands, *self._block(problems.not_fenced(result.detail)), a.Resume()]
+
+    def _block(self, problem: Problem) -> list[Command]:
+        alarms = [a.Alarm(problem)] if problem != self._last_failure else []
+        self.step, self._last_failure = FenceStep.BLOCKED, problem
+        return [*alarms, a.DeclareLost(problem)]
+
+    def _claim(self, reason: Problem, proof: str, *, complete: bool) -> list[Command]:
+        # The failover record now belongs to the claim, so _cancel_failover() must not remove it.
+        self.step, self._unproven_fence_epoch, self._cancelled_term = FenceStep.NONE, None, None
+        return [a.Claim(reason, proof[:PROOF_KEPT] or "it was fenced", complete)]
+
+    # ------------------------------------------------------------ queries
+
+    def accepts_override(self, standby: Standby) -> bool:
+        if standby.state in CLAIMS:
+            return standby.defect is not None and not standby.overridden
+        if standby.state is SecondaryState.ENGINE_LOST:
+            waits = self.old_guest.status is OldGuestStatus.RUNNING or self._fence_withheld
+        else:
+            waits = self.step in (FenceStep.FENCING, FenceStep.BLOCKED)
+        return waits and standby.unreachable_ns > 0
+
+    def awaits_primary(self, standby: Standby) -> bool:
+        """A stale replica is never promoted automatically. But until the probe has ended, it may be the only copy."""
+        undecided = standby.state is SecondaryState.PEER_LOST and self.step is not FenceStep.BLOCKED
+        return undecided or not self.old_guest.ahead_ns(standby)
+
+    def mutes(self, record: Ownership) -> bool:
+        """A claim has always won, and only a refusal or a HANDOVER_REPLY informs the old primary of that."""
+        return False
+
+    def may_have_stopped_guest(self) -> bool:
+        return self._unproven_fence_epoch is not None
+
+    def may_yet_stop_guest(self, standby: Standby) -> bool:
+        return self._late_fence_until_ns is not None and standby.last_contact_ns < self._late_fence_until_ns
+
+    @staticmethod
+    def refusal(record: Ownership, sender: Sender) -> None:
+        """A cluster's engine is only early: the agent has yet to add the guest on this host."""
+
+    @staticmethod
+    def admits(record: Ownership, sender: Sender, *, guest_here: bool = False) -> bool:
+        """Any trusted host in any term, because a pair learns terms from HELLO. A relinquish is completed first."""
+        return sender.arbiter is ArbiterKind.PAIR and not record.is_promotion_cancelled
+
+    @staticmethod
+    def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply:
+        if record.copy is Copy.STALE and not record.has_claim and guest_here is False:
+            return HandoverReply(HandoverOutcome.DECLINED, problems.HANDOVER_WITHOUT_REPLICA)
+        if record.copy is Copy.CURRENT and record.term > term and guest_here:  # an operator has booted it
+            return HandoverReply(HandoverOutcome.RUNNING)
+        return HandoverReply(HandoverOutcome.PENDING, problems.HANDOVER_UNDECIDED)
+
+    @staticmethod
+    def may_boot(record: Ownership) -> bool:
+        return True

@@ -1,0 +1,95 @@
+"""The changes of the ownership record that decide a failover on the standby, and their results. Pure.
+
+The driver stores `write.apply(record, boot_id)`, where `boot_id` is this host's. A write that has failed may still have
+replaced the record, so each can be repeated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.term import TermRecord
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptTerm:
+    """Store the later term of a HELLO. The owner stays, until that session may overwrite the volumes."""
+
+    term: int
+    next_epoch: int
+
+    def apply(self, record: Ownership, _boot_id: str) -> Ownership:
+        return replace(record, next_epoch=max(record.next_epoch, self.next_epoch)).in_term(self.term)
+
+
+@dataclass(frozen=True, slots=True)
+class StoreClaim:
+    """Sync the disks, and then store the claim of the standby of `term`. See FailoverRecord for the last fields."""
+
+    term: int
+    epoch: int
+    next_epoch: int
+    secondary_vm: bool = False  # merge the secondary VM's disk overlay before the sync
+    complete: bool = True
+    handover: bool = False
+    proof: str = ""
+
+    def apply(self, record: Ownership, boot_id: str) -> Ownership:
+        """Change nothing if the term has ended. Raises OwnershipError if this host is not its standby."""
+        if record.term > self.term:
+            return record
+        return replace(record, next_epoch=max(record.next_epoch, self.next_epoch)).claimed(
+            self.term, self.epoch, boot_id, complete=self.complete, proof=self.proof, handover=self.handover
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptRecord:
+    """Resolve the claim or the cancelled promotion of `term` by its `successor`, unless it is resolved."""
+
+    term: int
+    successor: TermRecord
+
+    def apply(self, record: Ownership, _boot_id: str) -> Ownership:
+        unresolved = record.term == self.term and (record.has_claim or record.is_promotion_cancelled)
+        return record.adopted(self.successor) if unresolved else record
+
+
+@dataclass(frozen=True, slots=True)
+class CancelPromotion:
+    """Store that the guest that was handed over at `epoch` of `term` never starts here, unless it may have run.
+
+    If this applies_to() the record, the driver first destroys the unfinished domain, which would count as the guest.
+    """
+
+    term: int
+    epoch: int
+
+    def applies_to(self, record: Ownership) -> bool:
+        failover = record.failover
+        if failover is None or not record.never_ran:
+            return False
+        return failover.handover and (failover.term, failover.epoch) == (self.term + 1, self.epoch)
+
+    def apply(self, record: Ownership, _boot_id: str) -> Ownership:
+        return record.promotion_cancelled() if self.applies_to(record) else record
+
+
+RecordWrite = AdoptTerm | StoreClaim | AdoptRecord | CancelPromotion
+
+
+@dataclass(frozen=True, slots=True)
+class RecordStored:
+    """The result of `write` is on stable storage."""
+
+    write: RecordWrite
+    record: Ownership = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordFailed:
+    write: RecordWrite
+    text: str
+    now_ns: int
+    record: Ownership | None = field(default=None, repr=False)  # as read afterwards; None: not known

@@ -1,0 +1,68 @@
+"""The events of a guest's driver: those of its state machine, those of its parts, and the results of its own jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from checkpointd.secondary.disk.flusher import DisksSynced
+from checkpointd.secondary.disk.monitor import VolumesVerified
+from checkpointd.secondary.disk.quiesce import Quiesced
+from checkpointd.secondary.guest import event_queue as commands
+from checkpointd.secondary.guest.colo_driver import ColoEvent
+from checkpointd.secondary.guest.failover_driver import WritePrepared
+from checkpointd.secondary.guest.monitor import MonitorEvent
+from checkpointd.secondary.guest.receiver import ReceiverEvent
+from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.replica.digests import DigestsComputed
+from checkpointd.util.jobs import JobQueue
+from checkpointd.wire import messages
+
+if TYPE_CHECKING:
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyReady:
+    """A job has computed a message for the primary of `session`."""
+
+    session: int
+    message: messages.ContentRequest | messages.RegionsReply
+
+
+@dataclass(frozen=True, slots=True)
+class ConflictStored:
+    """A split brain is in the record, so `status` shows it once the refused engine has exited."""
+
+    refusal: ev.SendRefused
+
+
+@dataclass(frozen=True, slots=True)
+class PollDone:
+    running: bool | None  # see LocalDomains.runs_promoted()
+
+
+@dataclass(frozen=True, slots=True)
+class JobsDone:
+    """`command` has waited for the jobs of all threads but the `remaining` ones."""
+
+    command: commands.Command
+    remaining: Sequence[JobQueue[JobsDone]]
+
+
+GuestEvent = (
+    ev.SecondaryEvent
+    | ReceiverEvent
+    | ColoEvent
+    | MonitorEvent
+    | DisksSynced
+    | VolumesVerified
+    | Quiesced
+    | DigestsComputed
+    | ReplyReady
+    | WritePrepared
+    | ConflictStored
+    | PollDone
+    | JobsDone
+)

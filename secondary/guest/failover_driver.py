@@ -1,0 +1,153 @@
+"""Executes the steps of one guest's failover: probe, fence, the writes of its record, and the start of the guest."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import assert_never
+
+from checkpointd.ha import permits
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.fencing.base import FenceResult
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.secondary.disk.monitor import VolumeMonitor
+from checkpointd.secondary.guest.event_queue import GuestJobs
+from checkpointd.secondary.guest.fencer import Fencer
+from checkpointd.secondary.guest.host import Host
+from checkpointd.secondary.guest.liveness import PeerLiveness
+from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.secondary.machine import SecondaryMachine, problems
+from checkpointd.secondary.machine import events as ev
+from checkpointd.util import failpoints
+from checkpointd.util.clock import Clock
+from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.proc import boot_id
+
+
+@dataclass(frozen=True, slots=True)
+class WritePrepared:
+    """The replica thread has done what must precede `write`, unless there is a `problem`."""
+
+    write: ev.StoreClaim | ev.CancelPromotion
+    problem: str | None = None
+    vm_ended: ev.SecondaryVmEnded | None = None  # the cause of that problem, which the machine has to get first
+
+
+FailoverStep = (
+    ev.ProbePeer
+    | ev.FencePeer
+    | ev.CancelFence
+    | ev.RecordWrite
+    | ev.StartGuest
+    | ev.ResumeFailover
+    | ev.ClearFailoverRecord
+)
+
+
+class FailoverDriver:
+    """Turns each step into a job. Runs on the server thread, and decides nothing."""
+
+    def __init__(
+        self,
+        host: Host,
+        machine: SecondaryMachine,
+        liveness: PeerLiveness,
+        fencer: Fencer,
+        worker: ReplicaWorker,
+        volumes: VolumeMonitor,
+        jobs: GuestJobs[ev.SecondaryEvent | WritePrepared],
+    ) -> None:
+        self._uuid = machine.record.uuid
+        self._host = host
+        self._machine = machine
+        self._liveness = liveness
+        self._fencer = fencer
+        self._worker = worker
+        self._volumes = volumes
+        self._jobs = jobs
+        self._fence_cancelled = threading.Event()  # of the last FencePeer
+
+    def execute(self, step: FailoverStep) -> None:
+        jobs, machine = self._jobs, self._machine
+        match step:
+            case ev.ProbePeer(attempt):
+                jobs.fencer.submit(self._fencer.probe, attempt)
+            case ev.FencePeer(attempt):
+                assert machine.committed is not None, "fencing requires a committed epoch"
+                since_ns = self._host.clock() - (self._liveness.message_age_ns or 0)
+                self._fence_cancelled = cancelled = threading.Event()
+                jobs.fencer.submit(self._fence, attempt, machine.term + 1, machine.committed, since_ns, cancelled)
+            case ev.CancelFence():
+                self._fence_cancelled.set()
+            case ev.StoreClaim():
+                jobs.replica.submit(self._prepare_claim, step)
+            case ev.CancelPromotion():
+                jobs.replica.submit(self._prepare_cancellation, step)
+            case ev.AdoptTerm() | ev.AdoptRecord():
+                jobs.record.submit(self._store, step)
+            case ev.StartGuest(_, secondary_vm, may_boot):
+                jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
+            case ev.ResumeFailover():
+                jobs.replica.submit(self._worker.resume)
+            case ev.ClearFailoverRecord():
+                jobs.record.submit(FailoverLog(self._host.records).clear, self._uuid)
+            case _:
+                assert_never(step)
+
+    def on_write_prepared(self, event: WritePrepared) -> ev.RecordFailed | None:
+        if event.problem is not None:
+            return ev.RecordFailed(event.write, event.problem, self._host.clock())
+        self._jobs.record.submit(self._store, event.write)
+        return None
+
+    # ------------------------------------------------------------ jobs
+
+    def _fence(self, attempt: int, term: int, epoch: int, since_ns: int, cancelled: threading.Event) -> ev.FenceDone:
+        if problem := self._volumes.before_failover():  # the old guest would be stopped in vain
+            return ev.FenceDone(attempt, FenceResult(False, str(problem)), self._host.clock())
+        return self._fencer.fence(attempt, term, epoch, since_ns, returned=cancelled.is_set)
+
+    def _prepare_claim(self, claim: ev.StoreClaim) -> WritePrepared:
+        """Bring the volumes to the state of the copy to promote. After the claim, the guest may boot from them."""
+        result = self._worker.flush_vm_disks() if claim.secondary_vm else self._worker.flush_disks()
+        if isinstance(result, ev.SecondaryVmEnded):
+            return WritePrepared(claim, f"The secondary VM has ended: {problems.sentence(result.text)}", result)
+        problem = result or self._volumes.before_failover()
+        return WritePrepared(claim, str(problem) if problem else None)
+
+    def _prepare_cancellation(self, write: ev.CancelPromotion) -> WritePrepared:
+        try:
+            failpoints.point("secondary.before-relinquish")
+            if write.applies_to(self._host.records.load(self._uuid)):  # otherwise the guest may have run
+                self._worker.destroy_unfinished_domain()
+        except (CheckpointdError, OSError) as error:
+            return WritePrepared(write, str(error))
+        return WritePrepared(write)
+
+    def _store(self, write: ev.RecordWrite) -> ev.RecordStored | ev.RecordFailed:
+        return store(self._host.records, self._host.options.run_dir, self._uuid, write, self._host.clock)
+
+
+def store(
+    records: OwnershipStore, run_dir: Path, uuid: str, write: ev.RecordWrite, clock: Clock
+) -> ev.RecordStored | ev.RecordFailed:
+    """Apply `write` to a guest's record and permit, and return the result once it is on stable storage."""
+    try:
+        if isinstance(write, ev.StoreClaim):
+            failpoints.point("secondary.before-claim")
+        record = permits.update(records, run_dir, uuid, lambda old: write.apply(old, boot_id()))
+        match write:
+            case ev.StoreClaim():
+                failpoints.point("secondary.after-claim")
+            case ev.AdoptRecord() if record.promoted:
+                failpoints.point("secondary.after-term")
+            case ev.CancelPromotion():
+                failpoints.point("secondary.after-relinquish")
+    except CheckpointdError as error:
+        found = None
+        with suppress(StateError):  # a write can fail after it has replaced the record
+            found = records.load(uuid)
+        return ev.RecordFailed(write, str(error), clock(), found)
+    return ev.RecordStored(write, record)
