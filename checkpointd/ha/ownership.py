@@ -269,7 +269,9 @@ class Ownership:
 
     # ------------------------------------------------------------ as the secondary
 
-    def standing_by(self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord]) -> Ownership:
+    def standing_by(
+        self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord], *, colo: bool = False
+    ) -> Ownership:
         """Return the record from the moment at which the secondary may write the source's data to these volumes."""
         record = replace(self, volumes=self._relabel(TRACKED, VolumeContent.UNKNOWN)).with_volumes(volumes)
         return replace(
@@ -281,6 +283,7 @@ class Ownership:
             since=0.0,
             domain=source.domain,
             peer=PeerAddress(peer),
+            colo=colo and self.arbiter is ArbiterKind.PAIR,  # a cluster keeps the mode in etcd
             conflict=None,
             handed_over=0,
             unbuffered=False,

@@ -23,7 +23,7 @@ from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.store import scan_journal
-from checkpointd.util.domain_info import ArbiterKind, identity_of
+from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 from checkpointd.wire.messages import Hello
 
@@ -177,11 +177,7 @@ class OverwriteCheck:
         # Again under the record's lock: the guest may have booted here meanwhile.
         self._require(record, volumes, containment.compare(record, volumes, source, content))
         replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
-        return replace(
-            record.standing_by(address, source, replicas),
-            name=info.name,
-            colo=hello.colo and hello.arbiter is ArbiterKind.PAIR,
-        )
+        return replace(record.standing_by(address, source, replicas, colo=hello.colo), name=info.name)
 
     def _record_volumes(self, volumes: Sequence[VolumeProbe]) -> None:
         """List the volumes of a split brain in the record, so that `checkpointd discard` can name them."""

@@ -794,8 +794,9 @@ class SecondaryMachine(MachineState):
         """Log why the exit is delayed, and ask the primary to invalidate the replica. The primary then unblocks the
         guest's output and runs unprotected until the next secondary starts.
         """
-        if (delay := self.exit_delay) and (self.state, delay.hint) not in self.exit.logged:
-            self.exit.logged.add((self.state, delay.hint))
+        state = SecondaryState.FAILED if self.state in STARTING else self.state  # a retried start alternates
+        if (delay := self.exit_delay) and (state, delay.hint) not in self.exit.logged:
+            self.exit.logged.add((state, delay.hint))
             self._emit(ev.LogExitDelay(delay, urgent=self.has_only_copy))
         if event.may_request and self.needs_invalidation and event.now_ns >= self.exit.next_request_ns:
             assert self.session.number is not None, "a replica belongs to a session"

@@ -17,11 +17,14 @@ import pytest
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverRecord
+from checkpointd.ha.standby.arbiter import Claim
+from checkpointd.ha.standby.problems import FENCE_WITHHELD
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
 from checkpointd.secondary.guest.event_queue import ForceFailover
-from checkpointd.secondary.machine import SecondaryState, problems
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
 from checkpointd.wire.supervisor_client import SupervisorLink
@@ -332,6 +335,7 @@ def test_fence_command_success_promotes_guest(lab: SecondaryLab) -> None:
 
 
 LOST = m.EngineLost(INFO.uuid, m.GuestCondition.RUNNING, "engine 4711 died")
+STRAY_CLAIM = Claim(Problem("claiming", "No arbiter has ordered this."))
 STRANDED = m.EngineLost(INFO.uuid, m.GuestCondition.STRANDED, "engine 4711 died")
 
 
@@ -391,7 +395,7 @@ def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
     lab.engine(session=8, info=OTHER).protect()
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, STRANDED, m.EngineLostAck)
-        until(lambda: problems.FENCE_WITHHELD.message in caplog.text or lab.secondary.fence.calls, "a decision")
+        until(lambda: FENCE_WITHHELD.message in caplog.text or lab.secondary.fence.calls, "a decision")
     assert lab.secondary.fence.calls == []
 
 
@@ -478,12 +482,12 @@ def test_suspect_replica_is_reported_and_waits_for_override(
     lab.engine().protect().close()
     lab.secondary.expire_lost("fence-failed")
     machine = lab.secondary.service._guests.drivers[INFO.uuid].machine
-    lab.secondary.service._server.post(lambda: machine.pending.append(9))  # the planted bug
+    lab.secondary.service._server.post(lambda: setattr(machine, "claim", STRAY_CLAIM))  # the planted bug
     until(lambda: machine.suspect, "the violation")
     lab.secondary.fence.result = FenceResult(True, "it is off")
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
     until(lambda: "these last events in the bug report" in caplog.text, "the trace")
-    assert "epochs [9] wait for their commit" in problem_text(lab.secondary.domain()["suspect"])
+    assert "the claim is set in peer-lost" in problem_text(lab.secondary.domain()["suspect"])
     lab.secondary.service.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
@@ -497,7 +501,7 @@ def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypa
 
     def confirm_and_err() -> None:
         service._execute(ForceFailover(INFO.uuid))
-        service._guests.drivers[INFO.uuid].machine.pending.append(9)
+        service._guests.drivers[INFO.uuid].machine.claim = STRAY_CLAIM
 
     service._server.post(confirm_and_err)
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
