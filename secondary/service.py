@@ -54,7 +54,15 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util import codec, failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import ArbiterKind, identity_of
-from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, UsageError
+from checkpointd.util.errors import (
+    CheckpointdError,
+    DaemonError,
+    FenceError,
+    OwnershipError,
+    RefusedError,
+    StateError,
+    UsageError,
+)
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem

@@ -23,6 +23,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
 from checkpointd.secondary.guest.event_queue import ForceFailover
 from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine.events import EpochAborted
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, boot_id
@@ -502,6 +503,7 @@ def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypa
     def confirm_and_err() -> None:
         service._execute(ForceFailover(INFO.uuid))
         service._guests.drivers[INFO.uuid].machine.claim = STRAY_CLAIM
+        service._guests.drivers[INFO.uuid].handle(EpochAborted())  # any event reveals it
 
     service._server.post(confirm_and_err)
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
