@@ -39,7 +39,7 @@ class SecondaryState(StrEnum):
 
 
 # States with a committed epoch and no claim, in which the primary can still continue its session.
-FOLLOWING = (SecondaryState.STANDBY, SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
+CLAIMABLE = (SecondaryState.STANDBY, SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
 CLAIMS = (SecondaryState.CLAIMING, SecondaryState.CLAIMED)
 
 RoleState: TypeAlias = PrimaryState | SecondaryState

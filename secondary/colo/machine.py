@@ -23,9 +23,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from checkpointd.secondary.machine.problems import sentence
 from checkpointd.secondary.machine.states import MachineState
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, sentence
 from checkpointd.wire.messages import ColoReport, Divergence, SecondaryVmState
 
 

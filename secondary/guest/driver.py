@@ -65,7 +65,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import FenceError, OwnershipError, VolumeError
 from checkpointd.util.jobs import JobQueue
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, sentence
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header, Kind
 from checkpointd.wire.server import Peer
@@ -763,7 +763,7 @@ class GuestDriver:
             raise FenceError(f"No failover of {self.label} is waiting for a fence. Run `checkpointd status`.")
         if problem := self._worker.disks.volume_problem or self._worker.disks.stall:
             raise VolumeError(
-                f"Cannot start the guest: {problems.sentence(problem)} Restore access to the original volume and "
+                f"Cannot start the guest: {sentence(problem)} Restore access to the original volume and "
                 f"retry. To start the guest on the other host instead, run `checkpointd discard {self.uuid}` here."
             )
         self.handle(ev.OverrideRequested())

@@ -1,4 +1,4 @@
-"""The events of a guest's driver: those of its state machine, those of its parts, and the results of its own jobs."""
+"""The events of a guest's driver: those of its state machine, those of its parts, and the results of its jobs."""
 
 from __future__ import annotations
 

@@ -18,11 +18,12 @@ from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guest.liveness import PeerLiveness
 from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.secondary.machine import SecondaryMachine, problems
+from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.problem import sentence
 from checkpointd.util.proc import boot_id
 
 
@@ -113,7 +114,7 @@ class FailoverDriver:
         """Bring the volumes to the state of the copy to promote. After the claim, the guest may boot from them."""
         result = self._worker.flush_vm_disks() if claim.secondary_vm else self._worker.flush_disks()
         if isinstance(result, ev.SecondaryVmEnded):
-            return WritePrepared(claim, f"The secondary VM has ended: {problems.sentence(result.text)}", result)
+            return WritePrepared(claim, f"The secondary VM has ended: {sentence(result.text)}", result)
         problem = result or self._volumes.before_failover()
         return WritePrepared(claim, str(problem) if problem else None)
 

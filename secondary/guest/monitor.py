@@ -13,7 +13,7 @@ from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import problems
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, sentence
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +121,7 @@ class FailoverMonitor:
     def storage_stall(self) -> Problem | None:
         """Describe hung I/O to the guest's volumes. Thread-safe."""
         if stall := self._worker.disks.stall:
-            return Problem("storage-stalled", f"{problems.sentence(stall)} A failover would have to wait.")
+            return Problem("storage-stalled", f"{sentence(stall)} A failover would have to wait.")
         return None
 
     def close(self) -> None:

@@ -11,7 +11,7 @@ from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.problems import context_rejected, sentence
+from checkpointd.secondary.machine.problems import context_rejected
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.content import CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
@@ -20,7 +20,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
 from checkpointd.util.jobs import JobQueue
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, sentence
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
 

@@ -33,7 +33,7 @@ from checkpointd.secondary.machine.events import (
     SecondaryVmEnded,
     StartFailed,
 )
-from checkpointd.secondary.machine.problems import sentence, vm_lost_in_promotion
+from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES, CompressedPages, Part
 from checkpointd.secondary.replica.export import ImageExporter
@@ -49,7 +49,7 @@ from checkpointd.util.errors import (
     UnsupportedGuestError,
     VolumeSizeError,
 )
-from checkpointd.util.problem import Problem, ProblemCode
+from checkpointd.util.problem import Problem, ProblemCode, sentence
 from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.messages import ContentRequest, Hello
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.arbiter import Claim, FailoverPolicy, Standby, StandbyArbiter
-from checkpointd.ha.standby.cluster import ClusterArbiter
-from checkpointd.ha.standby.pair import PairArbiter
+from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
+from checkpointd.ha.standby.pair import PairStandbyArbiter
 from checkpointd.ha.standby.record_writes import RecordWrite
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
@@ -34,7 +34,7 @@ STARTING = (SecondaryState.PROMOTING, SecondaryState.FAILED)
 
 def arbiter_of(record: Ownership) -> type[StandbyArbiter]:
     """Return the guest's arbiter. Nothing else in the secondary distinguishes a pair from a cluster."""
-    return ClusterArbiter if record.arbiter is ArbiterKind.CLUSTER else PairArbiter
+    return ClusterStandbyArbiter if record.arbiter is ArbiterKind.CLUSTER else PairStandbyArbiter
 
 
 class EpochAcceptance(Enum):

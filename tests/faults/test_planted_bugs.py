@@ -364,7 +364,7 @@ def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
     assert driver._receiver.assembler is not None
     driver._receiver.assembler.yield_memory = lambda: None  # type: ignore[method-assign]  # the plant
 
-    def premature(term: int, *, secondary_vm: bool = False) -> Any:
+    def premature(term: int, *, secondary_vm: bool = False, may_boot: bool = True) -> Any:
         assembler, replica, key = driver._receiver.assembler, worker._replica, worker._key
         assert assembler is not None
         assert replica is not None

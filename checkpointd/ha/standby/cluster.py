@@ -6,18 +6,18 @@ stale replicas: the owner's output stays blocked for as long as a replica of its
 
 from __future__ import annotations
 
-from checkpointd.daemon.states import CLAIMS, FOLLOWING, SecondaryState
+from checkpointd.daemon.states import CLAIMABLE, CLAIMS, SecondaryState
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby import arbiter as a
 from checkpointd.ha.standby import problems
-from checkpointd.ha.standby.arbiter import Command, FailoverPolicy, Sender, Standby, StandbyArbiter
+from checkpointd.ha.standby.arbiter import Command, FailoverPolicy, Sender, Standby
 from checkpointd.ha.standby.record_writes import AdoptRecord
 from checkpointd.ha.term import Cause, host_id
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 
-class ClusterArbiter(StandbyArbiter):
+class ClusterStandbyArbiter:
     """*A claim ends all replies*, from its start until a later term as the standby. The old guest may be running, and
     any reply could unblock output that the promotion rolls back: an ack, and every form of "no replica".
     """
@@ -41,7 +41,7 @@ class ClusterArbiter(StandbyArbiter):
                 if first_report := not standby.engine_reported_lost:
                     self._engine_lost_ns = now_ns
                 # The first report also ends `peer-lost`: the host is up after all, so its agent gets a chance.
-                if state in FOLLOWING and (first_report or state is not SecondaryState.PEER_LOST):
+                if state in CLAIMABLE and (first_report or state is not SecondaryState.PEER_LOST):
                     return [a.AwaitEngine(reason)]
             case a.RecordLoaded(record):
                 return [a.Obey(record)]
@@ -54,7 +54,7 @@ class ClusterArbiter(StandbyArbiter):
 
     def advance(self, standby: Standby) -> list[Command]:
         state, record = standby.state, standby.record
-        if standby.handed_over and not standby.defect and state in (SecondaryState.SYNCING, *FOLLOWING):
+        if standby.handed_over and not standby.defect and state in (SecondaryState.SYNCING, *CLAIMABLE):
             return self._claim(standby)
         if state is SecondaryState.PEER_LOST and standby.overridden:
             return self._claim(standby)

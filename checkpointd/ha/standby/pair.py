@@ -13,12 +13,12 @@ from __future__ import annotations
 from enum import Enum, auto
 from fractions import Fraction
 
-from checkpointd.daemon.states import CLAIMS, FOLLOWING, SecondaryState
+from checkpointd.daemon.states import CLAIMABLE, CLAIMS, SecondaryState
 from checkpointd.ha.failover_log import PROOF_KEPT
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.standby import arbiter as a
 from checkpointd.ha.standby import problems
-from checkpointd.ha.standby.arbiter import RETRY_NS, Command, FailoverPolicy, Sender, Standby, StandbyArbiter
+from checkpointd.ha.standby.arbiter import RETRY_NS, Command, FailoverPolicy, Sender, Standby
 from checkpointd.ha.standby.old_guest import OldGuest, OldGuestStatus
 from checkpointd.ha.standby.record_writes import AdoptRecord, CancelPromotion
 from checkpointd.util.domain_info import ArbiterKind
@@ -41,7 +41,7 @@ class FenceStep(Enum):
     BLOCKED = auto()  # the fence has failed, or the replica needs `failover --force`
 
 
-class PairArbiter(StandbyArbiter):
+class PairStandbyArbiter:
     """Enforces these invariants (docs/design/invariants.md):
 
     4. *One running guest.* A claim needs a successful fence, a handover or an operator's override.
@@ -108,7 +108,7 @@ class PairArbiter(StandbyArbiter):
             return [AdoptRecord(record.term, record.relinquish_record())]
         if standby.state is SecondaryState.CLAIMED and (standby.overridden or not standby.defect):
             return [AdoptRecord(record.term, record.claim_record())]  # the claim has its proof, so it has won
-        if standby.handed_over and standby.state in FOLLOWING and not standby.defect:
+        if standby.handed_over and standby.state in CLAIMABLE and not standby.defect:
             # The old guest is paused at the replica's epoch, however long it has had no engine.
             return self._claim(problems.HANDED_OVER, "its primary has handed it over", complete=True)
         return self._fence(standby) if self.step is FenceStep.DUE else []

@@ -7,7 +7,7 @@ from typing import Any
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.standby.pair import PairArbiter
+from checkpointd.ha.standby.pair import PairStandbyArbiter
 from checkpointd.secondary.machine import FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 
@@ -64,8 +64,8 @@ def win_claim(secondary: SecondaryMachine) -> list[ev.Instruction]:
     return store(secondary)
 
 
-def pair(secondary: SecondaryMachine) -> PairArbiter:
-    assert isinstance(secondary.arbiter, PairArbiter)
+def pair(secondary: SecondaryMachine) -> PairStandbyArbiter:
+    assert isinstance(secondary.arbiter, PairStandbyArbiter)
     return secondary.arbiter
 
 

@@ -12,8 +12,8 @@ from checkpointd.cluster.reports import DomainState
 from checkpointd.ha import start_rules
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.standby.cluster import ClusterArbiter
-from checkpointd.ha.standby.pair import PairArbiter
+from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
+from checkpointd.ha.standby.pair import PairStandbyArbiter
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
 from checkpointd.secondary.machine import SecondaryMachine
@@ -29,9 +29,9 @@ Step = reconciler._GuestStep
 
 def promote_before_the_fence_is_confirmed(patch: pytest.MonkeyPatch) -> None:
     """An attempt that fails or times out counts as a success."""
-    original, success = PairArbiter._on_fence_done, FenceResult(True, "assumed")
+    original, success = PairStandbyArbiter._on_fence_done, FenceResult(True, "assumed")
     patch.setattr(
-        PairArbiter,
+        PairStandbyArbiter,
         "_on_fence_done",
         lambda self, done, standby: original(self, replace(done, result=success), standby),
     )
@@ -92,15 +92,15 @@ def boot_without_querying_the_peer(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_claim_at_restart(patch: pytest.MonkeyPatch) -> None:
-    admits, mutes = ClusterArbiter.admits, ClusterArbiter.mutes
+    admits, mutes = ClusterStandbyArbiter.admits, ClusterStandbyArbiter.mutes
 
     def without_claim(record: Ownership) -> Ownership:
         return replace(record, intent=0)
 
     patch.setattr(secondary, "SecondaryMachine", lambda policy, record: SecondaryMachine(policy, without_claim(record)))
-    patch.setattr(ClusterArbiter, "mutes", lambda self, record: mutes(self, without_claim(record)))
+    patch.setattr(ClusterStandbyArbiter, "mutes", lambda self, record: mutes(self, without_claim(record)))
     patch.setattr(
-        ClusterArbiter,
+        ClusterStandbyArbiter,
         "admits",
         staticmethod(lambda record, sender, **more: admits(without_claim(record), sender, **more)),
     )

@@ -7,18 +7,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.owner.arbiter import SwitchedOver
-from checkpointd.ha.owner.pair import PairOwnerArbiter
-from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership, PeerAddress
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
-from checkpointd.secondary.guest.fencer import Fencer
-from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
-from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem

@@ -261,7 +261,8 @@ class Model:
             case 14:
                 damage = ev.ReplicaDamaged(Problem("replica-suspect", "It is damaged."))
                 boot = ev.BootPermitted(Sender(ArbiterKind.CLUSTER, "key", machine.term))
-                self.handle(choose([damage, ev.EvictionRequested("discard"), boot]))
+                events: list[ev.SecondaryEvent] = [damage, ev.EvictionRequested("discard"), boot]
+                self.handle(choose(events))
             case _:
                 self.finish_job()
 
