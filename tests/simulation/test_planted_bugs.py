@@ -4,6 +4,7 @@ assertion of a state machine. test_cluster.py has directed schedules for the clu
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import pytest
@@ -16,13 +17,13 @@ SCHEDULES = 300  # at most; each bug shows within about 100
 STALE = "two copies|lost write|output commit"
 
 
-def search(mode: str) -> None:
-    """Raise the first violation of safety."""
+def search(mode: str, check: str) -> None:
+    """Raise the first violation of this check, a regular expression. A bug may also violate others."""
     for seed in range(SCHEDULES):
         try:
             explore(mode, seed)
         except ViolationError as violation:
-            if not str(violation).startswith("liveness:"):
+            if re.match(f"({check}):", str(violation)):
                 raise
 
 
@@ -49,14 +50,14 @@ def test_planted_bug_is_found_by_random_schedules(
     monkeypatch: pytest.MonkeyPatch, mode: str, plant: Callable[[pytest.MonkeyPatch], None], check: str
 ) -> None:
     plant(monkeypatch)
-    with pytest.raises(ViolationError, match=f"^({check}):"):
-        search(mode)
+    with pytest.raises(ViolationError):
+        search(mode, check)
 
 
 def test_violation_has_its_trace_and_the_seed_that_repeats_it(monkeypatch: pytest.MonkeyPatch) -> None:
     bugs.omit_the_term_of_a_failover(monkeypatch)
     with pytest.raises(ViolationError) as found:
-        search("pair")
+        search("pair", "term")
     *trace, command = found.value.__notes__[0].splitlines()
     assert any(line.endswith("a: protected by b") for line in trace)
     mode, seed = command.partition("python -m tests.support.simulation replay ")[2].split()

@@ -11,6 +11,7 @@ from typing import cast
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.owner.arbiter import SwitchedOver
+from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
