@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from checkpointd import native
-from checkpointd.daemon import logs, malloc, systemd
+from checkpointd.daemon import logs, malloc, requests, systemd
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
@@ -60,7 +60,7 @@ def run_secondary(options: SecondaryOptions) -> int:
             domid=None,
             metrics=metrics.text,
             ready=service.not_ready,
-            commands=service.commands(),
+            commands={requests.Status: service.status, **service.commands.handlers()},
         )
         stack.enter_context(stop_on_signal(STOP_MESSAGE)).serving(service.stop)
         history = stack.enter_context(HistoryWriter(options.state_dir))

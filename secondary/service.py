@@ -1,6 +1,6 @@
 """The secondary daemon: the server, and one driver per guest.
 
-SecondaryService routes each message and command to the driver of its guest. Other threads reach the server thread
+SecondaryService routes each message to the driver of its guest. Other threads reach the server thread
 through one queue (guest/event_queue.py). The memory that primaries can claim is bounded: epochs by --receive-buffer,
 guests by MAX_DOMAINS, and images and secondary VMs by the host's memory.
 """
@@ -8,33 +8,29 @@ guests by MAX_DOMAINS, and images and secondary VMs by the host's memory.
 from __future__ import annotations
 
 import logging
-import secrets
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial, wraps
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
-from checkpointd.daemon import requests
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
-from checkpointd.ha import containment, permits, start_rules
+from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence
-from checkpointd.ha.ownership import Lineage, Ownership
+from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.ha.term import TermRecord
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary import preflight
-from checkpointd.secondary.disk import quiesce
+from checkpointd.secondary.commands import CommandHandler
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.guest import event_queue as commands
 from checkpointd.secondary.guest.admission import LocalDomains, refusal_code, refuse_clone
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
@@ -51,18 +47,9 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.states import arbiter_of
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.util import codec, failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.domain_info import ArbiterKind, identity_of
-from checkpointd.util.errors import (
-    CheckpointdError,
-    DaemonError,
-    FenceError,
-    OwnershipError,
-    RefusedError,
-    StateError,
-    UsageError,
-)
+from checkpointd.util.domain_info import identity_of
+from checkpointd.util.errors import CheckpointdError, RefusedError, StateError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
@@ -85,9 +72,6 @@ TICK_NS = 50_000_000
 MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 # ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
 STUCK_NS = 20_000_000_000
-EVICT_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
-DROP_TIMEOUT = 1.0  # s that a command waits for a dropped replica's volumes to be closed; it succeeds regardless
-COMMAND_TIMEOUT = 3.0  # s for the server thread to run a command; with DROP_TIMEOUT, also less than those 5 s
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +94,7 @@ class RequestDone:
     reply: messages.CheckReply | messages.StartReply
 
 
-ServiceEvent = commands.Command | VolumesProbed | RequestDone
+ServiceEvent = VolumesProbed | RequestDone
 
 
 class SecondaryService:
@@ -144,7 +128,6 @@ class SecondaryService:
         self._preflight = BackgroundCall("preflight")
         self._stopping = False
         self._stop_requested_ns = 0
-        self._in_command = False  # the control thread waits for the server thread, which must not exit meanwhile
         # By UUID: HELLOs that are retried at each tick, until the hypervisor reports whether the guest runs here.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
         tick_ns = min(TICK_NS, options.peer_timeout // MIN_TICKS_PER_TIMEOUT)
@@ -181,6 +164,7 @@ class SecondaryService:
             clock=clock,
         )
         self._guests = GuestTable(host, metrics, self._on_state_change)
+        self.commands = CommandHandler(host, self._guests)
         with ExitStack() as undo:
             undo.callback(self.close)
             self._guests.load()
@@ -213,7 +197,7 @@ class SecondaryService:
             stack.callback(self._guests.close)
             stack.callback(self._server.close)
 
-    # ------------------------------------------------------------ commands, from other threads
+    # ------------------------------------------------------------ queries, from other threads
 
     def status(self) -> SecondaryStatus:
         """Return the status of the daemon, and the published state of each guest."""
@@ -237,130 +221,6 @@ class SecondaryService:
             if each.not_ready
         ]
 
-    def commands(self) -> requests.Handlers:
-        """Return the handlers of the control socket, by command."""
-
-        def reported(handler: Callable[..., Any]) -> Callable[..., Any]:
-            @wraps(handler)
-            def run(guest: str, **arguments: Any) -> Any:
-                try:
-                    return handler(guest, **arguments)
-                except Exception as error:
-                    if not isinstance(error, CheckpointdError) and guest in self._guests.drivers:
-                        self._guests.report_error(guest, error)
-                    raise
-
-            return run
-
-        handlers: requests.Handlers = {
-            requests.Failover: self.failover,
-            requests.Evict: self.evict,
-            requests.Claim: self.claim,
-            requests.Promote: self.promote,
-            requests.CancelPromotion: self.cancel_promotion,
-            requests.DropReplica: self.drop_replica,
-            requests.Quiesce: self.quiesce,
-            requests.RenewQuiesce: self.renew_quiesce,
-            requests.Unquiesce: self.unquiesce,
-        }
-        return {requests.Status: self.status, **{name: reported(handler) for name, handler in handlers.items()}}
-
-    def failover(self, guest: str) -> None:
-        """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises
-        FenceError or VolumeError.
-        """
-        self._run_command(commands.ForceFailover(guest))
-
-    def evict(self, guest: str, reason: str, replica: bool) -> None:
-        """Close the volumes of `guest`, a UUID, and drop its memory, for `failover --force` and `discard`. A complete
-        replica is dropped only with `replica`. Raises OwnershipError.
-        """
-        with suppress(TimeoutError):
-            if self._await_reply(commands.Evict(guest, reason, replica), EVICT_TIMEOUT):
-                return
-        driver = self._guests.drivers.get(guest)
-        label, state = (driver.label, driver.state) if driver else (guest, SecondaryState.QUARANTINED)
-        raise OwnershipError(
-            f"The secondary still uses its copy of {label} (state {state}). Ownership is unchanged. Stop the guest's "
-            "primary, check `checkpointd status`, and retry."
-        )
-
-    def claim(self, guest: str, term: int) -> None:
-        """Begin to claim `guest`, a UUID, whose primary is lost in `term`. The state is `claimed` once the claim is
-        stored. Idempotent. Raises OwnershipError without such a replica.
-        """
-        self._run_command(commands.Claim(guest, term))
-
-    def promote(self, guest: str, record: Any) -> None:
-        """Adopt `record`, an encoded TermRecord with which this host's claim has won, and begin to start the guest.
-        The state is then `promoting`, `active` or `failed`. Idempotent. Raises OwnershipError and StateError.
-        """
-        try:
-            won = codec.decode(TermRecord, record)
-        except codec.CodecError as error:
-            raise UsageError(f"The record for {guest} is invalid: {error}. Nothing was changed.") from None
-        self._run_command(commands.Promote(guest, won))
-
-    def cancel_promotion(self, guest: str) -> None:
-        """Make sure that `guest` is never started from its replica, and withdraw its permit. Idempotent. Raises
-        OwnershipError if it may have run here, and StateError.
-        """
-        self._run_command(commands.CancelPromotion(guest))
-        self._await_drop(guest)
-
-    def drop_replica(self, guest: str, term: int) -> None:
-        """Drop a replica of `guest` from before `term`. Raises OwnershipError unless this host has adopted that term,
-        or the guest has left the cluster: until then the replica may belong to a claim that has won.
-        """
-        record = self._records.load(guest)
-        if not record.is_past(ArbiterKind.CLUSTER, term - 1):  # only an agent sends this, so `term` is a cluster's
-            raise OwnershipError(
-                f"The replica of {record.display_name} is not dropped, because this host has not adopted term {term}. "
-                "Check `checkpointd status`."
-            )
-        if guest in self._guests.drivers:
-            self._run_command(commands.ReloadRecord(guest, drops_replica=True))
-            self._await_drop(guest)
-
-    def quiesce(self, guest: str, timeout_ns: int) -> dict[str, Any]:
-        """Return the reply of VolumeQuiescer.quiesce() for `guest`, a UUID. Raises StateError and UsageError."""
-        token = secrets.token_hex(8)
-        try:
-            return dict(self._await_reply(commands.Quiesce(guest, token, timeout_ns), quiesce.START_TIMEOUT))
-        except TimeoutError:
-            self._events.put(commands.Unquiesce(guest, token))
-            raise quiesce.timed_out() from None
-
-    def renew_quiesce(self, guest: str, token: str) -> None:
-        """See VolumeQuiescer.renew()."""
-        self._run_command(commands.RenewQuiesce(guest, token))
-
-    def unquiesce(self, guest: str, token: str) -> None:
-        """See VolumeQuiescer.unquiesce()."""
-        self._run_command(commands.Unquiesce(guest, token))
-
-    def _await_drop(self, guest: str) -> None:
-        with suppress(TimeoutError):
-            self._await_reply(commands.AwaitJobs(guest), DROP_TIMEOUT)
-
-    def _run_command(self, command: commands.Command) -> None:
-        try:
-            self._await_reply(command, COMMAND_TIMEOUT)
-        except TimeoutError:
-            raise DaemonError(
-                "The secondary is overloaded or exiting, and may still execute the command. Check `checkpointd "
-                "status`, and retry."
-            ) from None
-
-    def _await_reply(self, command: commands.Command, timeout: float) -> Any:
-        """Queue a command, and return its reply. Raises its error, or TimeoutError after `timeout` seconds."""
-        self._in_command = True
-        try:
-            self._events.put(command)
-            return command.reply.result(timeout)
-        finally:
-            self._in_command = False
-
     def _traces(self) -> dict[str, EventTrace]:
         return {driver.label: driver.trace for driver in self._guests.drivers.values()}
 
@@ -370,8 +230,6 @@ class SecondaryService:
         match event:
             case Exception():
                 raise event
-            case commands.Command():
-                self._on_command(event)
             case VolumesProbed(peer, header, request, volumes):
                 with self._guests.isolating(request.uuid):
                     self._answer_start(peer, header, request, volumes)
@@ -381,68 +239,7 @@ class SecondaryService:
                 with self._guests.reporting(guest):
                     self._server.send(peer, reply, session=header.session, term=header.term)
 
-    def _on_command(self, command: commands.Command) -> None:
-        with self._guests.isolating(command.guest):
-            try:
-                self._execute(command)
-            except CheckpointdError as error:
-                command.reply.set_exception(error)
-            return
-        command.reply.set_exception(DaemonError(str(self._guests.quarantined[command.guest].reason)))
-
-    def _execute(self, command: commands.Command) -> None:
-        """Reply to a command, or pass it on. Raises CheckpointdError to refuse it."""
-        guest, reply = command.guest, command.reply
-        driver, quarantine = self._guests.drivers.get(guest), self._guests.quarantined.get(guest)
-        match command:
-            case commands.Promote() | commands.CancelPromotion():
-                self._record_jobs(guest).submit(self._store_decision, command)
-            case commands.Evict() if driver is None:
-                reply.set_result(quarantine is None or quarantine.evict(replica=command.replica))
-            case commands.AwaitJobs() if driver is None:
-                reply.set_result(None)
-            case commands.ReloadRecord(drops_replica=True) if quarantine and quarantine.evict(replica=False):
-                reply.set_result(None)  # the next driver reads the record
-            case commands.ReloadRecord() | commands.Claim() if quarantine:
-                raise DaemonError(str(quarantine.reason))
-            case commands.ReloadRecord():
-                self._reload(guest)
-                reply.set_result(None)
-            case commands.Claim():
-                if (driver := self._reload(guest)) is None:
-                    raise OwnershipError(f"{guest} is not claimed: it has no replica here. Run `checkpointd status`.")
-                driver.on_command(command)
-            case _ if driver:
-                driver.on_command(command)
-            case _:
-                error = FenceError if isinstance(command, commands.ForceFailover) else StateError
-                raise error(f"This secondary has no replica of {guest}. Run `checkpointd status`.")
-
-    def _reload(self, guest: str) -> GuestDriver | None:
-        """Pass the stored record to the guest's driver, which a failover always has. Raises CheckpointdError."""
-        record = self._records.load(guest)
-        return self._guests.follow(record) or (self._guests.admit(record) if record.failover else None)
-
     # ------------------------------------------------------------ jobs, on other threads
-
-    def _record_jobs(self, guest: str) -> JobQueue[ServiceEvent]:
-        return JobQueue(self._records.thread(guest), self._events)
-
-    def _store_decision(self, command: commands.Promote | commands.CancelPromotion) -> commands.ReloadRecord | None:
-        """Store what the agent has decided. That does not depend on a driver, so it succeeds in a quarantine too."""
-        update = partial(permits.update, self._records, self._options.run_dir, command.guest)
-        try:
-            if isinstance(command, commands.Promote):
-                failpoints.point("secondary.before-promote")
-                update(partial(_promoted, command.record))
-                failpoints.point("secondary.after-term")
-            else:
-                update(Ownership.promotion_cancelled)
-                failpoints.point("secondary.after-cancel")
-        except Exception as error:  # noqa: BLE001 - raised on the control thread
-            command.reply.set_exception(error)
-            return None
-        return commands.ReloadRecord(command.guest, isinstance(command, commands.CancelPromotion), reply=command.reply)
 
     def _clear_conflict(self, done: RequestDone) -> RequestDone:
         with self._guests.reporting(done.guest):
@@ -557,7 +354,8 @@ class SecondaryService:
         extents = containment.extents_of(volumes) if refusal and refusal.code == RefusalCode.NOT_COMPARED else {}
         reply = messages.StartReply(refusal, extents)
         if request.discarded and driver is not None and record.conflict:
-            self._record_jobs(request.uuid).submit(self._clear_conflict, RequestDone(request.uuid, peer, header, reply))
+            jobs = JobQueue(self._records.thread(request.uuid), self._events)
+            jobs.submit(self._clear_conflict, RequestDone(request.uuid, peer, header, reply))
         else:
             respond(reply)
 
@@ -644,7 +442,7 @@ class SecondaryService:
         return self._domains.runs_other_domain(uuid, requester, promoted=promoted, quiet=quiet)
 
     def _may_exit(self) -> bool:
-        return not self._in_command and self._guests.may_exit(self._stop_requested_ns)
+        return not self.commands.busy and self._guests.may_exit(self._stop_requested_ns)
 
     def _tick(self) -> None:
         if self._stopping and self._may_exit():  # first, so that no driver starts a fence
@@ -656,12 +454,3 @@ class SecondaryService:
         self._guests.tick()
         self._metrics.receive_buffer(self._budget.used)
         self._metrics.auth_failures(self._server.denied)
-
-
-def _promoted(won: TermRecord, old: Ownership) -> Ownership:
-    if won.owner != old.host or not (old.has_claim or old.term_record == won):
-        raise OwnershipError(
-            f"This host has no claim to {old.display_name} that term {won.term} could follow from. Nothing was "
-            "changed. Check `checkpointd status`."
-        )
-    return old.adopted(won)

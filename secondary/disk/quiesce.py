@@ -6,8 +6,9 @@ a failover, does so without waiting. unquiesce() then reports that the snapshot 
 
 from __future__ import annotations
 
+import secrets
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -26,6 +27,7 @@ class _Quiesce:
     token: str
     deadline_ns: int  # the client's timeout
     lease_ns: int  # when it expires unless renewed
+    reply: Future[dict[str, Any]] = field(default_factory=Future)  # cancelled if the client has timed out
     version: object = None  # GuestDisks.version at its start; None: the last batch is still being written
     ended: str = ""  # why it no longer postpones the sync
 
@@ -34,12 +36,11 @@ class _Quiesce:
 class Quiesced:
     """The result of the sync that VolumeQuiescer.quiesce() has started."""
 
-    token: str
-    reply: Future[dict[str, Any]]
+    quiesce: _Quiesce
     result: dict[str, Any] | Problem
 
 
-def not_quiesced(problem: Problem) -> StateError:
+def _not_quiesced(problem: Problem) -> StateError:
     """Return the error for the client."""
     return StateError(f"The volumes cannot be quiesced. {problem} See `checkpointd status`, and retry.")
 
@@ -47,7 +48,7 @@ def not_quiesced(problem: Problem) -> StateError:
 def timed_out() -> StateError:
     """Return the error for a client that has waited for START_TIMEOUT."""
     text = f"The current batch was not written within {START_TIMEOUT:g} s."
-    return not_quiesced(Problem("quiesce-timeout", text, "Check the load on this host's storage."))
+    return _not_quiesced(Problem("quiesce-timeout", text, "Check the load on this host's storage."))
 
 
 class VolumeQuiescer:
@@ -65,7 +66,7 @@ class VolumeQuiescer:
         the quiesce because the guest's clients wait for that epoch.
         """
         quiesce = self._quiesce
-        if quiesce is None or quiesce.ended:
+        if quiesce is None or quiesce.ended or quiesce.reply.cancelled():
             return False
         if journal_full:
             quiesce.ended = "the guest wrote more than the journal holds (disk-journal)"
@@ -75,10 +76,10 @@ class VolumeQuiescer:
             quiesce.ended = "the client did not renew the quiesce"
         return not quiesce.ended
 
-    def quiesce(self, token: str, timeout_ns: int, reply: Future[dict[str, Any]]) -> None:
+    def quiesce(self, timeout_ns: int) -> Future[dict[str, Any]]:
         """Write all committed epochs to the volumes, and postpone further ones for `timeout_ns` at most.
 
-        `reply` gets `token` for renew() and unquiesce(), and the `epoch` and `time` (s since 1970) of the data; or
+        The reply is `token` for renew() and unquiesce(), and the `epoch` and `time` (s since 1970) of the data; or
         StateError if the volumes are not consistent. Raises StateError if they are already quiesced, and UsageError.
         """
         if not 0 < timeout_ns <= MAX_TIMEOUT_NS:
@@ -86,18 +87,21 @@ class VolumeQuiescer:
         if self.holds(journal_full=False):
             raise StateError("The volumes are already quiesced by another command. Retry when it has finished.")
         now = self._clock()
-        quiesce = self._quiesce = _Quiesce(token, now + timeout_ns, now + LEASE_NS)
-        self._jobs.submit(lambda: Quiesced(token, reply, self._start(quiesce)))
+        quiesce = self._quiesce = _Quiesce(secrets.token_hex(8), now + timeout_ns, now + LEASE_NS)
+        self._jobs.submit(lambda: Quiesced(quiesce, self._start(quiesce)))
+        return quiesce.reply
 
     def on_quiesced(self, event: Quiesced) -> None:
-        """Reply to the client."""
-        if not isinstance(event.result, Problem):
-            self.renew(event.token)
-            event.reply.set_result(event.result)
+        """Reply to the client, unless it has timed out."""
+        quiesce = event.quiesce
+        if not quiesce.reply.set_running_or_notify_cancel():
             return
-        if self._quiesce is not None and self._quiesce.token == event.token:
-            self._quiesce = None
-        event.reply.set_exception(not_quiesced(event.result))
+        if isinstance(event.result, Problem):
+            quiesce.ended = "they could not be quiesced"
+            quiesce.reply.set_exception(_not_quiesced(event.result))
+        else:
+            self.renew(quiesce.token)
+            quiesce.reply.set_result(event.result)
 
     def _start(self, quiesce: _Quiesce) -> dict[str, Any] | Problem:
         """Sync the volumes, and return the reply to quiesce(), or the problem that prevents it."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -16,7 +17,6 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.states import CLAIMS
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import aged
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
@@ -29,7 +29,6 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
 from checkpointd.secondary.disk.monitor import VolumeMonitor, VolumesVerified
 from checkpointd.secondary.disk.quiesce import Quiesced, VolumeQuiescer
-from checkpointd.secondary.guest import event_queue as commands
 from checkpointd.secondary.guest.colo_driver import SecondaryVmDriver, VmCreated, VmReadable
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.event_queue import EventQueue, GuestJobs
@@ -63,9 +62,8 @@ from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.util.errors import FenceError, OwnershipError, VolumeError
 from checkpointd.util.jobs import JobQueue
-from checkpointd.util.problem import Problem, sentence
+from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header, Kind
 from checkpointd.wire.server import Peer
@@ -117,7 +115,7 @@ class GuestDriver:
         self._receiver = EpochReceiver(self.machine, worker, self._jobs.replica, self._connections, metrics)
         self._flusher = DiskFlusher(worker.disks, self._jobs.disks)
         self._volume_monitor = VolumeMonitor(worker.disks, self._jobs.disks)
-        self._quiescer = VolumeQuiescer(worker.disks, self._jobs.disks, clock)
+        self.quiescer = VolumeQuiescer(worker.disks, self._jobs.disks, clock)
         self._failover = FailoverDriver(
             host, self.machine, self._liveness, self._fencer, worker, self._volume_monitor, jobs
         )
@@ -439,7 +437,7 @@ class GuestDriver:
         return unreachable_ns
 
     def _tick_disks(self, now_ns: int) -> None:
-        if not self._quiescer.holds(journal_full=self._receiver.waits_for_sync):
+        if not self.quiescer.holds(journal_full=self._receiver.waits_for_sync):
             self._flusher.tick(now_ns)
         self._volume_monitor.tick(now_ns)
         stall = self._worker.disks.stall
@@ -496,7 +494,7 @@ class GuestDriver:
             case VolumesVerified():
                 result = self._on_volumes_verified(event)
             case Quiesced():
-                self._quiescer.on_quiesced(event)
+                self.quiescer.on_quiesced(event)
             case DigestsComputed(sender, digests):
                 sender.on_computed(digests)
             case ReplyReady():
@@ -512,8 +510,8 @@ class GuestDriver:
             case PollDone(running):
                 self._next_poll_ns = self._clock() + GUEST_POLL_NS
                 result = None if running is None else ev.GuestPolled(running, self._clock())
-            case JobsDone(command, remaining):
-                self._await_jobs(command, remaining)
+            case JobsDone(closed, remaining):
+                self._await_jobs(closed, remaining)
             case _:
                 self._status_changed = True
                 result = self._colo.handle(event)
@@ -723,59 +721,18 @@ class GuestDriver:
 
     # ------------------------------------------------------------ commands
 
-    def on_command(self, command: commands.Command) -> None:
-        """Execute a command, and reply now or once its jobs are done. Raises CheckpointdError to refuse it."""
+    def await_jobs(self) -> Future[bool]:
+        """Return whether the volumes are closed once the present jobs are done."""
+        closed = Future[bool]()
         # In this order, because the result of each thread's job may lead to a job of the next.
-        threads = (self._jobs.replica, self._jobs.fencer, self._jobs.record)
-        match command:
-            case commands.ForceFailover():
-                self._force_failover()
-                command.reply.set_result(None)
-            case commands.Claim():
-                self._claim(command.term)
-                command.reply.set_result(None)
-            case commands.Evict() if self.machine.evictable and (command.replica or not self.machine.has_replica):
-                self.handle(ev.EvictionRequested(command.reason))
-                self._await_jobs(command, threads)
-            case commands.Evict():
-                command.reply.set_result(False)
-            case commands.AwaitJobs():
-                self._await_jobs(command, threads)
-            case commands.Quiesce():
-                self._quiescer.quiesce(command.token, command.timeout_ns, command.reply)
-            case commands.RenewQuiesce():
-                self._quiescer.renew(command.token)
-                command.reply.set_result(None)
-            case commands.Unquiesce():
-                self._quiescer.unquiesce(command.token)
-                command.reply.set_result(None)
+        self._await_jobs(closed, (self._jobs.replica, self._jobs.fencer, self._jobs.record))
+        return closed
 
-    def _await_jobs(self, command: commands.Command, threads: Sequence[JobQueue[JobsDone]]) -> None:
-        """Reply whether the volumes are closed, once each of `threads` in turn has done its jobs."""
+    def _await_jobs(self, closed: Future[bool], threads: Sequence[JobQueue[JobsDone]]) -> None:
         if threads:
-            threads[0].put_when_done(JobsDone(command, threads[1:]))
+            threads[0].put_when_done(JobsDone(closed, threads[1:]))
         else:
-            command.reply.set_result(not self._worker.disks.are_open)
-
-    def _force_failover(self) -> None:
-        """Raises FenceError if no failover awaits an override, and VolumeError if the guest could not start."""
-        if not self.machine.can_force:
-            raise FenceError(f"No failover of {self.label} is waiting for a fence. Run `checkpointd status`.")
-        if problem := self._worker.disks.volume_problem or self._worker.disks.stall:
-            raise VolumeError(
-                f"Cannot start the guest: {sentence(problem)} Restore access to the original volume and "
-                f"retry. To start the guest on the other host instead, run `checkpointd discard {self.uuid}` here."
-            )
-        self.handle(ev.OverrideRequested())
-
-    def _claim(self, term: int) -> None:
-        """Begin the claim that the agent requests, unless it has begun. Raises OwnershipError if it cannot."""
-        self.handle(ev.ClaimRequested(term))
-        if self.machine.term != term or self.state not in CLAIMS:
-            raise OwnershipError(
-                f"{self.label} is not claimed in term {term}: its replica is {self.state} in term {self.machine.term}. "
-                f"{self._reporter.reason or 'The primary is reachable.'}"
-            )
+            closed.set_result(not self._worker.disks.are_open)
 
     def scan_disks(self, record: Ownership) -> None:
         """Read the state in which an earlier process left the guest's volumes, for status."""

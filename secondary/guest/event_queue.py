@@ -1,4 +1,4 @@
-"""The secondary's event queue, and its sources: the jobs of each guest, and the control thread's commands.
+"""The secondary's event queue, and the threads whose jobs put a guest's events into it.
 
 Other threads reach the server thread only through this queue. That thread handles one event, message or tick at a time.
 """
@@ -6,19 +6,16 @@ Other threads reach the server thread only through this queue. That thread handl
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic
+from typing import Generic
 
-from checkpointd.ha.term import TermRecord
 from checkpointd.secondary.guest.record_writer import RecordWriter
 from checkpointd.util.jobs import Event_contra, JobQueue, job_thread
 from checkpointd.wire.server import ReplicationServer
 
 
 class EventQueue(Generic[Event_contra]):
-    """The server thread's queue, for the events of one recipient: a guest's driver, or the service."""
+    """The server thread's queue, for the events of one recipient, such as a guest's driver."""
 
     def __init__(self, server: ReplicationServer, handle: Callable[[Event_contra | Exception], None]) -> None:
         self._server = server
@@ -61,67 +58,3 @@ class GuestJobs(Generic[Event_contra]):
         self.disks = JobQueue(job_thread(f"disks-{uuid[:8]}"), events)  # syncs and verifies the volumes
         self.fencer = JobQueue(job_thread(f"fencer-{uuid[:8]}"), events)  # probes and fences
         self.record = JobQueue(records.thread(uuid), events)  # writes the ownership record
-
-
-@dataclass(frozen=True, slots=True)
-class Command:
-    """An event for whose `reply` the control thread waits. SecondaryService documents the requests behind them."""
-
-    guest: str  # its UUID
-    reply: Future[Any] = field(default_factory=Future, kw_only=True)
-
-
-@dataclass(frozen=True, slots=True)
-class ForceFailover(Command):
-    pass
-
-
-@dataclass(frozen=True, slots=True)
-class Evict(Command):
-    """The reply is whether the volumes are closed."""
-
-    reason: str
-    replica: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Claim(Command):
-    term: int
-
-
-@dataclass(frozen=True, slots=True)
-class Promote(Command):
-    record: TermRecord
-
-
-@dataclass(frozen=True, slots=True)
-class CancelPromotion(Command):
-    pass
-
-
-@dataclass(frozen=True, slots=True)
-class ReloadRecord(Command):
-    """Pass the stored record to the guest's driver."""
-
-    drops_replica: bool  # the record has no other effect, so a guest without a replica needs no driver
-
-
-@dataclass(frozen=True, slots=True)
-class AwaitJobs(Command):
-    """Reply once the guest's present jobs are done."""
-
-
-@dataclass(frozen=True, slots=True)
-class Quiesce(Command):
-    token: str
-    timeout_ns: int
-
-
-@dataclass(frozen=True, slots=True)
-class RenewQuiesce(Command):
-    token: str
-
-
-@dataclass(frozen=True, slots=True)
-class Unquiesce(Command):
-    token: str

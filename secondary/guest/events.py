@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.secondary.disk.flusher import DisksSynced
 from checkpointd.secondary.disk.monitor import VolumesVerified
 from checkpointd.secondary.disk.quiesce import Quiesced
-from checkpointd.secondary.guest import event_queue as commands
 from checkpointd.secondary.guest.colo_driver import ColoEvent
 from checkpointd.secondary.guest.failover_driver import WritePrepared
 from checkpointd.secondary.guest.monitor import MonitorEvent
@@ -45,9 +45,9 @@ class PollDone:
 
 @dataclass(frozen=True, slots=True)
 class JobsDone:
-    """`command` has waited for the jobs of all threads but the `remaining` ones."""
+    """GuestDriver.await_jobs() has waited for all threads but the `remaining` ones."""
 
-    command: commands.Command
+    closed: Future[bool]
     remaining: Sequence[JobQueue[JobsDone]]
 
 

@@ -450,7 +450,7 @@ def test_secondary_without_fencing_fails_over_only_after_an_override(pair: Pair)
     until(lambda: secondary.driver(guest).machine.exit.logged, "the warning about the only copy")
     assert not secondary.thread.over
     assert "active" not in secondary.states
-    secondary.service.failover(guest.info.uuid)
+    secondary.service.commands.failover(guest.info.uuid)
     until(lambda: "active" in secondary.states, "the failover, after which the secondary exits")
 
 
@@ -464,7 +464,7 @@ def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair)
     secondary.drop_control_messages()
     _fail_to_fence(secondary, guest)  # there is no fence
     secondary.service.stop()
-    secondary.service.evict(guest.info.uuid, "discarded", replica=True)
+    secondary.service.commands.evict(guest.info.uuid, "discarded", replica=True)
     secondary.thread.join()
 
 

@@ -66,7 +66,7 @@ LENGTHENED = {
     "secondary.disk.quiesce": ("START_TIMEOUT",),
     "secondary.guest.fencer": ("PROBE_TIMEOUT",),
     "secondary.guest.monitor": ("CLOSE_TIMEOUT",),
-    "secondary.service": ("COMMAND_TIMEOUT", "DROP_TIMEOUT", "EVICT_TIMEOUT"),
+    "secondary.commands": ("COMMAND_TIMEOUT", "DROP_TIMEOUT", "EVICT_TIMEOUT"),
 }
 ALL = tuple(f"{module}.{constant}" for module, constants in LENGTHENED.items() for constant in constants)
 

@@ -152,13 +152,13 @@ def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, cop
 
     def released() -> bool:
         try:
-            service.evict(GUEST.uuid, "an operator starts the guest from its disks", replica=False)
+            service.commands.evict(GUEST.uuid, "an operator starts the guest from its disks", replica=False)
         except OwnershipError:
             return False
         return True
 
     with pytest.raises(FenceError):
-        service.failover(GUEST.uuid)
+        service.commands.failover(GUEST.uuid)
     if copying:
         assert not released(), "its primary is connected"
     for each in lab.engines:

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.daemon import requests
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverRecord
@@ -21,7 +22,6 @@ from checkpointd.ha.standby.arbiter import Claim
 from checkpointd.ha.standby.problems import FENCE_WITHHELD
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.guest import monitor
-from checkpointd.secondary.guest.event_queue import ForceFailover
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine.events import EpochAborted
 from checkpointd.util.errors import HypervisorError
@@ -429,7 +429,7 @@ def test_override_with_live_neighbour_promotes_without_fence(lab: SecondaryLab, 
         lab.secondary.expire(SecondaryState.ENGINE_LOST)["reason"]
     )
     until(lambda: lab.secondary.domain()["can_force"], "that an override is accepted")
-    lab.secondary.service.failover(INFO.uuid)
+    lab.secondary.service.commands.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert not beside.exists(), "the other guest runs there"
     assert lab.secondary.domain(OTHER)["state"] == SecondaryState.STANDBY
@@ -470,7 +470,7 @@ def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
     until(lambda: lab.secondary.domain()["can_force"], "that an override is accepted")
     assert "fence" not in lab.secondary.fence.calls
     assert lab.secondary.domain()["committed_epoch"] == 1
-    lab.secondary.service.failover(INFO.uuid)
+    lab.secondary.service.commands.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     assert "fence" not in lab.secondary.fence.calls
 
@@ -489,7 +489,7 @@ def test_suspect_replica_is_reported_and_waits_for_override(
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
     until(lambda: "these last events in the bug report" in caplog.text, "the trace")
     assert "the claim is set in peer-lost" in problem_text(lab.secondary.domain()["suspect"])
-    lab.secondary.service.failover(INFO.uuid)
+    lab.secondary.service.commands.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 
@@ -501,13 +501,13 @@ def test_override_before_violation_does_not_cover_it(lab: SecondaryLab, monkeypa
     service = lab.secondary.service
 
     def confirm_and_err() -> None:
-        service._execute(ForceFailover(INFO.uuid))
+        service.commands._execute(requests.Failover(INFO.uuid))
         service._guests.drivers[INFO.uuid].machine.claim = STRAY_CLAIM
         service._guests.drivers[INFO.uuid].handle(EpochAborted())  # any event reveals it
 
     service._server.post(confirm_and_err)
     until(lambda: "may be corrupt" in problem_text(lab.secondary.domain()["reason"]), "what is wrong")
-    service.failover(INFO.uuid)
+    service.commands.failover(INFO.uuid)
     lab.secondary.wait_state(SecondaryState.ACTIVE)
 
 

@@ -75,7 +75,7 @@ class Guest:
             lambda: self.secondary.domain()["can_force"], "a failover that waits for the operator"
         )
         assert not self.secondary.hypervisor.started
-        self.service.failover(INFO.uuid)
+        self.service.commands.failover(INFO.uuid)
 
     def assert_started_once_from_epoch_2(self) -> None:
         self.secondary.wait_state(SecondaryState.ACTIVE)
@@ -231,7 +231,7 @@ def test_kept_replica_makes_the_agent_wait_until_it_is_discarded(guest: Guest) -
 
     def discarded() -> bool:
         with suppress(OwnershipError):  # the volumes are not closed yet
-            guest.service.evict(INFO.uuid, "discard", replica=True)
+            guest.service.commands.evict(INFO.uuid, "discard", replica=True)
             return True
         return False
 
@@ -248,7 +248,7 @@ def test_kept_replica_is_not_evicted_and_is_replaced_when_its_primary_returns(gu
     guest.engine.close()
     assert guest.secondary.expire(SecondaryState.QUARANTINED)["reason"]["code"] == "replica-quarantined"
     with pytest.raises(OwnershipError, match="quarantined"):
-        guest.service.evict(INFO.uuid, "a boot from the disks", replica=False)
+        guest.service.commands.evict(INFO.uuid, "a boot from the disks", replica=False)
     guest.end_quarantine()
     assert guest.secondary.domain()["suspect"]
     assert guest.protect(8, 2).wait(m.HelloAck).replica_epoch is None
@@ -312,9 +312,9 @@ def test_error_in_status_or_metrics_keeps_the_replica(guest: Guest, path: str, r
 
 
 def test_error_in_command_fails_that_command_and_protection_returns(guest: Guest) -> None:
-    guest.plant("on_command")
+    guest.plant("quiescer.renew")
     with pytest.raises(DaemonError, match="planted"):
-        guest.service.failover(INFO.uuid)
+        guest.service.commands.renew_quiesce(INFO.uuid, "token")
     guest.engine.wait(m.Refused)
     guest.end_quarantine()
     guest.protect(9, 3)

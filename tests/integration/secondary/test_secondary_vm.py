@@ -177,7 +177,9 @@ class Pair:
         with pytest.MonkeyPatch.context() as patch:  # in place of the control socket
             service = self.secondary.service
             patch.setattr(daemons, "find", lambda *_: (service, service.status().domains[0]))
-            patch.setattr(ownership_commands, "send_command", lambda _, request: service.failover(request.guest))
+            patch.setattr(
+                ownership_commands, "send_command", lambda _, request: service.commands.failover(request.guest)
+            )
             report = ownership_commands.failover(self.lab.directory, self.lab.directory, INFO.uuid, None)
         assert "with all its writes" in report.data
         return self.secondary.wait_state(SecondaryState.ACTIVE)
@@ -206,6 +208,8 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtur
     monkeypatch.setattr(EmbeddedRestorer, "secondary_vm", secondary_vm)
     monkeypatch.setattr(EmbeddedRestorer, "resume", resume)
     monkeypatch.setattr(EmbeddedRestorer, "boot", lambda *_: BOOTED_DOMID)
+    # The hypervisor lists no promoted VM, so skipped time would end `active` before a test has seen it.
+    monkeypatch.setattr("checkpointd.secondary.machine.machine.GONE_NS", 10**15)
     (tmp_path / "xvda").write_bytes(bytes(SIZE))
     with lab_in(tmp_path) as lab:
         lab.restart_secondary(**{"engine_restart_timeout": 10**15, **getattr(request, "param", {})})
@@ -251,7 +255,7 @@ def test_internal_error_after_output_ack_still_promotes_vm_with_its_writes(
         pair.secondary.expire_until(
             lambda: pair.secondary.domain()["can_force"], "a failover that waits for the operator"
         )
-        pair.secondary.service.failover(INFO.uuid)
+        pair.secondary.service.commands.failover(INFO.uuid)
     assert pair.secondary.expire(SecondaryState.ACTIVE)["internal_error"]
     assert (pair.vm.calls.count("promote"), pair.disk, pair.checkpoint_started) == (1, b"confirmed", False)
 

@@ -130,7 +130,7 @@ def test_forced_failover_from_changed_volume_is_refused(
     engine.close()
     lab.secondary.expire_until(lambda: str(volume) in problem_text(lab.secondary.domain()["reason"]), "a refusal")
     with pytest.raises(VolumeError, match=f"{volume}.*checkpointd discard {INFO.uuid}"):
-        lab.secondary.service.failover(INFO.uuid)
+        lab.secondary.service.commands.failover(INFO.uuid)
 
 
 def test_volume_replaced_after_fence_starts_only_once_it_is_back(
@@ -243,7 +243,7 @@ class Backup:
     """A client of `disk quiesce`."""
 
     def __init__(self, lab: SecondaryLab, timeout_ns: int = quiesce.MAX_TIMEOUT_NS) -> None:
-        self._orders = lab.secondary.service.commands()
+        self._orders = lab.secondary.service.commands.handlers()
         self.quiesced = self._orders[requests.Quiesce](INFO.uuid, timeout_ns=timeout_ns)
 
     def unquiesce(self) -> None:

@@ -13,7 +13,7 @@ import pytest
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
-from checkpointd.util.errors import OwnershipError
+from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import zeroed
 from tests.support.processes import until
@@ -74,14 +74,14 @@ def test_record_and_machine_have_one_thread_each(
         engine.close()
         secondary.expire_until(lambda: "fence" in secondary.fence.calls, "the fence")
     if ending == "eviction":
-        secondary.service.evict(INFO.uuid, "discarded", replica=True)
+        secondary.service.commands.evict(INFO.uuid, "discarded", replica=True)
     else:
         if ending == "override":
-            secondary.service.failover(INFO.uuid)
+            secondary.service.commands.failover(INFO.uuid)
         secondary.wait_state(SecondaryState.ACTIVE)
         secondary.settle()
         with pytest.raises(OwnershipError):
-            secondary.service.cancel_promotion(INFO.uuid)
+            secondary.service.commands.cancel_promotion(INFO.uuid)
     secondary.close()
     assert [each.name for each in writers] == [f"record-{INFO.uuid[:8]}_0"]
     assert deciders == {secondary._thread}
@@ -100,3 +100,13 @@ def test_hung_fence_and_storage_delay_no_write_of_the_record(lab: SecondaryLab) 
     with hanging(lab, "fencer", "replica", "disks"):
         lab.engine(8, term=2, first_epoch=2)
         until(lambda: lab.secondary.records.load(INFO.uuid).term == 2, "the new term")
+
+
+def test_quiesce_that_has_timed_out_holds_nothing(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.secondary.disk.quiesce.START_TIMEOUT", 0)
+    lab.engine().protect()
+    with hanging(lab, "disks"):
+        for _ in range(2):
+            with pytest.raises(StateError, match="was not written within"):
+                lab.secondary.service.commands.quiesce(INFO.uuid, 10**11)
+    lab.secondary.settle()

@@ -1,0 +1,306 @@
+"""Executes the requests of the control socket that change a guest (daemon/requests.py).
+
+The control thread queues each request as an event, and waits for the reply of the server thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial, wraps
+from typing import Any
+
+from checkpointd.daemon import requests
+from checkpointd.daemon.states import CLAIMS, SecondaryState
+from checkpointd.ha import permits
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.term import TermRecord
+from checkpointd.secondary.disk import quiesce
+from checkpointd.secondary.guest.driver import GuestDriver
+from checkpointd.secondary.guest.event_queue import EventQueue
+from checkpointd.secondary.guest.host import Host
+from checkpointd.secondary.guests import GuestTable
+from checkpointd.secondary.machine import events as ev
+from checkpointd.util import codec, failpoints
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import (
+    CheckpointdError,
+    DaemonError,
+    FenceError,
+    OwnershipError,
+    StateError,
+    UsageError,
+    VolumeError,
+)
+from checkpointd.util.jobs import JobQueue
+from checkpointd.util.problem import sentence
+
+EVICT_TIMEOUT = 4.0  # s; closing volumes is quick, and the operator's command times out after 5 s
+DROP_TIMEOUT = 1.0  # s that a command waits for a dropped replica's volumes to be closed; it succeeds regardless
+COMMAND_TIMEOUT = 3.0  # s for the server thread to run a command; with DROP_TIMEOUT, also less than those 5 s
+
+GuestRequest = (
+    requests.Failover
+    | requests.Evict
+    | requests.Claim
+    | requests.Promote
+    | requests.CancelPromotion
+    | requests.DropReplica
+    | requests.Quiesce
+    | requests.RenewQuiesce
+    | requests.Unquiesce
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A request in the event queue. If it starts jobs that are worth waiting for, its reply is their Future."""
+
+    request: GuestRequest
+    reply: Future[Any] = field(default_factory=Future)
+    stored: bool = False  # the record thread has written what the request changes in the record
+
+
+class CommandHandler:
+    """The public methods block, and are for the control thread. They raise DaemonError after COMMAND_TIMEOUT."""
+
+    def __init__(self, host: Host, guests: GuestTable) -> None:
+        self.busy = False  # the control thread waits for the server thread, which must not exit meanwhile
+        self._records = host.records
+        self._run_dir = host.options.run_dir
+        self._guests = guests
+        self._events = EventQueue[Command](host.server, self._on_command)
+
+    def handlers(self) -> requests.Handlers:
+        """Return the handlers of the control socket, by request. A bug in one raises its guest's alarm."""
+
+        def reported(handler: Callable[..., Any]) -> Callable[..., Any]:
+            @wraps(handler)
+            def run(guest: str, **arguments: Any) -> Any:
+                try:
+                    return handler(guest, **arguments)
+                except Exception as error:
+                    if not isinstance(error, CheckpointdError) and guest in self._guests.drivers:
+                        self._guests.report_error(guest, error)
+                    raise
+
+            return run
+
+        handlers: requests.Handlers = {
+            requests.Failover: self.failover,
+            requests.Evict: self.evict,
+            requests.Claim: self.claim,
+            requests.Promote: self.promote,
+            requests.CancelPromotion: self.cancel_promotion,
+            requests.DropReplica: self.drop_replica,
+            requests.Quiesce: self.quiesce,
+            requests.RenewQuiesce: self.renew_quiesce,
+            requests.Unquiesce: self.unquiesce,
+        }
+        return {kind: reported(handler) for kind, handler in handlers.items()}
+
+    def failover(self, guest: str) -> None:
+        """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises
+        FenceError or VolumeError.
+        """
+        self._run(requests.Failover(guest))
+
+    def evict(self, guest: str, reason: str, replica: bool) -> None:
+        """Close the volumes of `guest`, a UUID, and drop its memory, for `failover --force` and `discard`. A complete
+        replica is dropped only with `replica`. Raises OwnershipError.
+        """
+        with suppress(DaemonError):
+            if self._drop(requests.Evict(guest, reason, replica), EVICT_TIMEOUT):
+                return
+        driver = self._guests.drivers.get(guest)
+        label, state = (driver.label, driver.state) if driver else (guest, SecondaryState.QUARANTINED)
+        raise OwnershipError(
+            f"The secondary still uses its copy of {label} (state {state}). Ownership is unchanged. Stop the guest's "
+            "primary, check `checkpointd status`, and retry."
+        )
+
+    def claim(self, guest: str, term: int) -> None:
+        """Begin to claim `guest`, a UUID, whose primary is lost in `term`. The state is `claimed` once the claim is
+        stored. Idempotent. Raises OwnershipError without such a replica.
+        """
+        self._run(requests.Claim(guest, term))
+
+    def promote(self, guest: str, record: Any) -> None:
+        """Adopt `record`, an encoded TermRecord with which this host's claim has won, and begin to start the guest.
+        The state is then `promoting`, `active` or `failed`. Idempotent. Raises OwnershipError and StateError.
+        """
+        try:
+            won = codec.decode(TermRecord, record)
+        except codec.CodecError as error:
+            raise UsageError(f"The record for {guest} is invalid: {error}. Nothing was changed.") from None
+        self._run(requests.Promote(guest, won))
+
+    def cancel_promotion(self, guest: str) -> None:
+        """Make sure that `guest` is never started from its replica, and withdraw its permit. Idempotent. Raises
+        OwnershipError if it may have run here, and StateError.
+        """
+        self._drop(requests.CancelPromotion(guest), DROP_TIMEOUT)
+
+    def drop_replica(self, guest: str, term: int) -> None:
+        """Drop a replica of `guest` from before `term`. Raises OwnershipError unless this host has adopted that term,
+        or the guest has left the cluster: until then the replica may belong to a claim that has won.
+        """
+        record = self._records.load(guest)
+        if not record.is_past(ArbiterKind.CLUSTER, term - 1):  # only an agent sends this, so `term` is a cluster's
+            raise OwnershipError(
+                f"The replica of {record.display_name} is not dropped, because this host has not adopted term {term}. "
+                "Check `checkpointd status`."
+            )
+        if guest in self._guests.drivers:
+            self._drop(requests.DropReplica(guest, term), DROP_TIMEOUT)
+
+    def quiesce(self, guest: str, timeout_ns: int) -> dict[str, Any]:
+        """Return the reply of VolumeQuiescer.quiesce() for `guest`, a UUID. Raises StateError and UsageError."""
+        quiesced: Future[dict[str, Any]] = self._run(requests.Quiesce(guest, timeout_ns))
+        try:
+            return quiesced.result(quiesce.START_TIMEOUT)
+        except TimeoutError:
+            quiesced.cancel()
+            raise quiesce.timed_out() from None
+
+    def renew_quiesce(self, guest: str, token: str) -> None:
+        """See VolumeQuiescer.renew()."""
+        self._run(requests.RenewQuiesce(guest, token))
+
+    def unquiesce(self, guest: str, token: str) -> None:
+        """See VolumeQuiescer.unquiesce()."""
+        self._run(requests.Unquiesce(guest, token))
+
+    def _drop(self, request: GuestRequest, timeout: float) -> bool:
+        """Run a request that drops the replica. Return whether its volumes are closed within `timeout` seconds."""
+        self.busy = True  # the replica may have been all that delays the exit
+        try:
+            closed: Future[bool] | bool = self._run(request)
+            return closed if isinstance(closed, bool) else closed.result(timeout)
+        except TimeoutError:
+            return False
+        finally:
+            self.busy = False
+
+    def _run(self, request: GuestRequest) -> Any:
+        self._events.put(command := Command(request))
+        try:
+            return command.reply.result(COMMAND_TIMEOUT)
+        except TimeoutError:
+            raise DaemonError(
+                "The secondary is overloaded or exiting, and may still execute the command. Check `checkpointd "
+                "status`, and retry."
+            ) from None
+
+    # ------------------------------------------------------------ on the server thread
+
+    def _on_command(self, command: Command | Exception) -> None:
+        assert isinstance(command, Command), "_store() passes its errors to the control thread"
+        request = command.request
+        with self._guests.isolating(request.guest):
+            try:
+                if isinstance(request, requests.Promote | requests.CancelPromotion) and not command.stored:
+                    JobQueue(self._records.thread(request.guest), self._events).submit(self._store, command)
+                else:
+                    command.reply.set_result(self._execute(request))
+            except CheckpointdError as error:
+                command.reply.set_exception(error)
+            return
+        command.reply.set_exception(DaemonError(str(self._guests.quarantined[request.guest].reason)))
+
+    def _execute(self, request: GuestRequest) -> object:
+        """Return the reply. Raises CheckpointdError to refuse the request."""
+        guest, quarantine = request.guest, self._guests.quarantined.get(request.guest)
+        match request:
+            case requests.Failover():
+                _override(self._driver(guest, FenceError))
+            case requests.Evict():
+                return quarantine.evict(replica=request.replica) if quarantine else self._evict(request)
+            case requests.Claim():
+                self._reload(guest)
+                _claim(self._driver(guest, OwnershipError), request.term)
+            case requests.Promote():
+                self._reload(guest)
+            case requests.CancelPromotion() | requests.DropReplica():
+                if quarantine and quarantine.evict(replica=False):
+                    return True  # the next driver reads the record
+                driver = self._reload(guest)
+                return driver.await_jobs() if driver else True
+            case requests.Quiesce():
+                return self._driver(guest, StateError).quiescer.quiesce(request.timeout_ns)
+            case requests.RenewQuiesce():
+                self._driver(guest, StateError).quiescer.renew(request.token)
+            case requests.Unquiesce():
+                self._driver(guest, StateError).quiescer.unquiesce(request.token)
+        return None
+
+    def _driver(self, guest: str, error: type[CheckpointdError]) -> GuestDriver:
+        if (driver := self._guests.drivers.get(guest)) is None:
+            raise error(f"This secondary has no replica of {guest}. Run `checkpointd status`.")
+        return driver
+
+    def _reload(self, guest: str) -> GuestDriver | None:
+        """Pass the stored record to the guest's driver, which a failover always has. Raises CheckpointdError."""
+        if quarantine := self._guests.quarantined.get(guest):
+            raise DaemonError(str(quarantine.reason))
+        record = self._records.load(guest)
+        return self._guests.follow(record) or (self._guests.admit(record) if record.failover else None)
+
+    def _evict(self, request: requests.Evict) -> Future[bool] | bool:
+        if (driver := self._guests.drivers.get(request.guest)) is None:
+            return True
+        if not driver.machine.evictable or (driver.machine.has_replica and not request.replica):
+            return False
+        driver.handle(ev.EvictionRequested(request.reason))
+        return driver.await_jobs()
+
+    # ------------------------------------------------------------ on the record thread
+
+    def _store(self, command: Command) -> Command | None:
+        """Store what the agent has decided. That does not depend on a driver, so it succeeds in a quarantine too."""
+        update = partial(permits.update, self._records, self._run_dir, command.request.guest)
+        try:
+            if isinstance(command.request, requests.Promote):
+                failpoints.point("secondary.before-promote")
+                update(partial(_promoted, command.request.record))
+                failpoints.point("secondary.after-term")
+            else:
+                update(Ownership.promotion_cancelled)
+                failpoints.point("secondary.after-cancel")
+        except Exception as error:  # noqa: BLE001 - raised on the control thread
+            command.reply.set_exception(error)
+            return None
+        return replace(command, stored=True)
+
+
+def _override(driver: GuestDriver) -> None:
+    if not driver.machine.can_force:
+        raise FenceError(f"No failover of {driver.label} is waiting for a fence. Run `checkpointd status`.")
+    if problem := driver.worker.disks.volume_problem or driver.worker.disks.stall:
+        raise VolumeError(
+            f"Cannot start the guest: {sentence(problem)} Restore access to the original volume and "
+            f"retry. To start the guest on the other host instead, run `checkpointd discard {driver.uuid}` here."
+        )
+    driver.handle(ev.OverrideRequested())
+
+
+def _claim(driver: GuestDriver, term: int) -> None:
+    driver.handle(ev.ClaimRequested(term))
+    machine = driver.machine
+    if machine.term != term or machine.state not in CLAIMS:
+        reason = machine.reason.for_guest(driver.name or driver.uuid) if machine.reason else "The primary is reachable."
+        raise OwnershipError(
+            f"{driver.label} is not claimed in term {term}: its replica is {machine.state} in term {machine.term}. "
+            f"{reason}"
+        )
+
+
+def _promoted(won: TermRecord, old: Ownership) -> Ownership:
+    if won.owner != old.host or not (old.has_claim or old.term_record == won):
+        raise OwnershipError(
+            f"This host has no claim to {old.display_name} that term {won.term} could follow from. Nothing was "
+            "changed. Check `checkpointd status`."
+        )
+    return old.adopted(won)
