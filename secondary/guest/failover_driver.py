@@ -36,7 +36,7 @@ class WritePrepared:
     vm_ended: ev.SecondaryVmEnded | None = None  # the cause of that problem, which the machine has to get first
 
 
-FailoverStep = (
+FailoverInstruction = (
     ev.ProbePeer
     | ev.FencePeer
     | ev.CancelFence
@@ -70,7 +70,7 @@ class FailoverDriver:
         self._jobs = jobs
         self._fence_cancelled = threading.Event()  # of the last FencePeer
 
-    def execute(self, step: FailoverStep) -> None:
+    def execute(self, step: FailoverInstruction) -> None:
         jobs, machine = self._jobs, self._machine
         match step:
             case ev.ProbePeer(attempt):
