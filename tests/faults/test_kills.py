@@ -31,7 +31,7 @@ SEED = 41
 PLANS = [
     steady("hv.output_close", ENGINE, SEED),
     steady("secondary.mid-commit", MACHINE, SEED),
-    steady("disk.mid-apply", POWER, SEED),
+    Plan(SEED, Phase.STEADY, POWER, "disk.mid-apply", 5),  # only epochs with a saved value hit it
     during_failover("secondary.after-term", MACHINE, SECONDARY_ONLY, SEED),
 ]
 SLOW_PLANS = [

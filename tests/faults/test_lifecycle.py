@@ -281,10 +281,16 @@ def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: 
 
 
 def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
-    guest, secondary, engine = pair.protected("dirty:2000@1", memory=8 * MIB, checkpoint_buffer=MIB)
+    """The guest runs only for the burst. Otherwise the convergence of pre-copy would depend on the machine's load."""
+    guest, secondary = pair.guest("dirty:2000@10", memory=8 * MIB), pair.secondary()
+    toolstack.pause(guest.info)
+    engine = pair.engine(guest, secondary, checkpoint_buffer=MIB)
+    engine.wait("protected")
     with engine.no_epochs():
         start = guest.step
+        toolstack.unpause(guest.info)
         until(lambda: guest.step > start + 2000, "all its pages rewritten")
+        toolstack.pause(guest.info)
     engine.committed()
     assert value_of(engine.metrics, "epochs_total", result="too-large")
     assert engine.settle().state == "protected"

@@ -238,7 +238,9 @@ class EpochScenario(Scenario):
 
     def _armed(self, points: tuple[str, ...]) -> str:
         wanted = self.plan.point in points
-        return f"{self.plan.point}@{self.plan.hit}=stop" if wanted else ""
+        # On a busy machine the full sync hits a failpoint more often.
+        after = "secondary.after-commit@2>" if self.plan.phase is Phase.STEADY and points is SECONDARY_POINTS else ""
+        return f"{after}{self.plan.point}@{self.plan.hit}=stop" if wanted else ""
 
     def _start(self) -> None:
         self.on.start_guest(faults=self._armed((*HOST_POINTS, DISK_COPY)))
