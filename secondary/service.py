@@ -26,6 +26,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.standby.arbiter import Sender
+from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary import preflight
@@ -45,7 +46,6 @@ from checkpointd.secondary.guest.switchover import reply_from_record
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.states import arbiter_of
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of

@@ -7,7 +7,8 @@ reply depends only on stored or current state, so a restarted secondary returns 
 from __future__ import annotations
 
 from checkpointd.ha.ownership import Ownership
-from checkpointd.secondary.machine.states import PROMOTED, MachineState, arbiter_of
+from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.secondary.machine.states import PROMOTED, MachineState
 from checkpointd.wire.messages import HandoverOutcome, HandoverReply
 
 

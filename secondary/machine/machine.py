@@ -40,6 +40,7 @@ from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Owners
 from checkpointd.ha.standby import arbiter as a
 from checkpointd.ha.standby import problems as failover_problems
 from checkpointd.ha.standby.arbiter import RETRY_NS, FailoverPolicy
+from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
@@ -53,7 +54,6 @@ from checkpointd.secondary.machine.states import (
     EpochAcceptance,
     MachineState,
     SessionState,
-    arbiter_of,
 )
 from checkpointd.util import failpoints
 from checkpointd.util.problem import Problem, ProblemCode

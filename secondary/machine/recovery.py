@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.arbiter import Sender
-from checkpointd.secondary.machine.states import PROMOTED, MachineState, arbiter_of
+from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.secondary.machine.states import PROMOTED, MachineState
 from checkpointd.wire.messages import Hello
 
 

@@ -8,13 +8,11 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.standby.arbiter import Claim, FailoverPolicy, Standby, StandbyArbiter
-from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
-from checkpointd.ha.standby.pair import PairStandbyArbiter
+from checkpointd.ha.standby.arbiter import Claim, FailoverPolicy, Standby
+from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.record_writes import RecordWrite
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -30,11 +28,6 @@ PROMOTED = (SecondaryState.ACTIVE, SecondaryState.ENDED)
 REPLICATING = (SecondaryState.SYNCING, SecondaryState.STANDBY)
 # States in which this host owns the guest's term, and has not started the guest yet.
 STARTING = (SecondaryState.PROMOTING, SecondaryState.FAILED)
-
-
-def arbiter_of(record: Ownership) -> type[StandbyArbiter]:
-    """Return the guest's arbiter. Nothing else in the secondary distinguishes a pair from a cluster."""
-    return ClusterStandbyArbiter if record.arbiter is ArbiterKind.CLUSTER else PairStandbyArbiter
 
 
 class EpochAcceptance(Enum):

@@ -14,6 +14,7 @@ from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.standby.arbiter import Sender
+from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.problems import HANDOVER_WITHOUT_REPLICA
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.secondary.guest.engine_connections import Connections
@@ -21,7 +22,6 @@ from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_fr
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.failure_detector import FailureDetector
-from checkpointd.secondary.machine.states import arbiter_of
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem

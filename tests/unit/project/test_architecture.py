@@ -131,6 +131,33 @@ def test_role_names_no_hypervisor_backend(role: str) -> None:
     assert [source.name for source in sources(role) if re.search(r"""["'](xen|embedded)["']""", code(source))] == []
 
 
+def test_roles_do_not_distinguish_a_pair_from_a_cluster() -> None:
+    """They pass the record's arbiter on, and ha/ chooses by it."""
+    mode = re.compile(r"ArbiterKind\.|(Pair|Cluster)(Owner|Standby)Arbiter|\b(in_cluster|in_pair)\b|\.managed\b")
+    found = {module_name(each) for each in (*sources("primary"), *sources("secondary")) if mode.search(code(each))}
+    assert {name.removeprefix("checkpointd.") for name in found} == {
+        "primary.preflight.gather",  # `check` finds the standby that the agent has chosen
+        "secondary.commands",  # the term in an agent's request is the cluster's
+        "secondary.machine.events",  # a default value
+    }
+
+
+def test_no_class_inherits_from_a_state_machine() -> None:
+    trees = [ast.parse(source.read_text(encoding="utf-8")) for source in MODULES.values()]
+    classes = [node for tree in trees for node in tree.body if isinstance(node, ast.ClassDef)]
+    machines = {each.name for each in classes if re.search(r"(Machine|Arbiter|Reconciler|ColoPolicy)$", each.name)}
+    assert {"PrimaryMachine", "SecondaryMachine", "PairStandbyArbiter"} <= machines
+    assert {ast.unparse(base).rpartition(".")[2] for each in classes for base in each.bases} & machines == set()
+
+
+def test_overview_names_existing_functions() -> None:
+    overview = (ROOT / "docs/design/overview.md").read_text(encoding="utf-8")
+    steps = re.findall(r"\| `([\w/]+\.(?:py|c))` \| `(\w+)` \|$", overview, re.MULTILINE)
+    assert steps
+    for path, function in steps:
+        assert re.search(rf"(def|void) {function}\(", (PRODUCT / path).read_text(encoding="utf-8")), (path, function)
+
+
 def test_drivers_read_only_the_injected_clock() -> None:
     """A test could not expire a timeout that is measured with another clock."""
     drivers = [source for package in ("primary", "secondary", "wire") for source in sources(package)]

@@ -11,12 +11,12 @@ import pytest
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.arbiter import Sender
+from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover, invariants
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.problems import vm_lost_in_promotion
-from checkpointd.secondary.machine.states import arbiter_of
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 from tests.support.fakes.secondary_vm_model import VmModel

@@ -1,0 +1,14 @@
+"""Chooses the arbiter of a guest in the secondary."""
+
+from __future__ import annotations
+
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.arbiter import StandbyArbiter
+from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
+from checkpointd.ha.standby.pair import PairStandbyArbiter
+from checkpointd.util.domain_info import ArbiterKind
+
+
+def arbiter_of(record: Ownership) -> type[StandbyArbiter]:
+    """Return the class of the arbiter that the guest's record names."""
+    return ClusterStandbyArbiter if record.arbiter is ArbiterKind.CLUSTER else PairStandbyArbiter
