@@ -18,9 +18,10 @@ import pytest
 
 from checkpointd.daemon import control, registry, requests
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.spawn import module_command
 from deploy.demos import scenario
 from deploy.demos.rig import Daemon
-from tests.support import ROOT, timeouts
+from tests.support import timeouts
 from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
 from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
@@ -65,7 +66,7 @@ def test_demo_interrupted_exits_and_cleans_up(short: Path, number: signal.Signal
     command = [sys.executable, "-m", "deploy.demos", "--work-dir", str(short)]
     # A shell's background jobs ignore it, and so would all that this one starts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, start_new_session=True) as demo:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True) as demo:
         try:
             assert demo.stdout is not None
             while "protected " not in (line := demo.stdout.readline()):  # a row of statistics: the clients are running
@@ -96,9 +97,9 @@ def time_out(secondary: registry.DaemonEntry) -> None:
 
 def run_demo(directory: Path, failure: str, *options: str) -> Any:
     """Run a demo, and expire the heartbeat timeout after it has printed `failure`. Check and return its result."""
-    command = (sys.executable, "-m", "deploy.demos", "--json", "--memory=8MiB", f"--work-dir={directory}")
+    command = module_command("deploy.demos.__main__", "--json", "--memory=8MiB", f"--work-dir={directory}")
     lines = []
-    with subprocess.Popen([*command, *options], cwd=ROOT, stdout=subprocess.PIPE, text=True) as demo:
+    with subprocess.Popen([*command, *options], stdout=subprocess.PIPE, text=True) as demo:
         try:
             for line in demo.stdout or ():
                 lines.append(line)
