@@ -234,7 +234,7 @@ def test_promotion_of_an_obsolete_vm_is_detected(
     colo = start()
     failed_over, roll_back, promote = threading.Event(), vm_driver._roll_back, ReplicaWorker.start
 
-    def eager(self: ReplicaWorker, term: int, *, secondary_vm: bool) -> Any:
+    def eager(self: ReplicaWorker, term: int, *, secondary_vm: bool, may_boot: bool) -> Any:
         assert self.flush_vm_disks() is None
         return promote(self, term, secondary_vm=True)
 
