@@ -6,6 +6,9 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.getgroup("kills and cluster faults").addoption(
+        "--one-in", type=int, default=1, metavar="N", help="run one in N kills or faults; only 1 updates the report"
+    )
     group = parser.getgroup("random operators")
     group.addoption("--seeds", default="1-24", help="seeds to run, such as 3 or 1-24 (default: %(default)s)")
     group.addoption("--minutes", type=float, default=5.0, help="minutes per seed or model (default: %(default)s)")

@@ -43,13 +43,14 @@ def report(result: dict[str, Any]) -> str:
 
 @pytest.mark.campaign
 def test_cluster_under_random_faults_loses_nothing_and_protects_every_guest(
-    tmp_path_factory: pytest.TempPathFactory,
+    tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str], pytestconfig: pytest.Config
 ) -> None:
     if reason := unsupported_reason():
         pytest.skip(reason)
+    faults = FAULTS // pytestconfig.getoption("--one-in", 1)
     directory = tmp_path_factory.mktemp("c") / "c"
     done = subprocess.run(
-        [sys.executable, "-m", "tests.support.chaos.cluster", str(directory), f"--faults={FAULTS}", f"--seed={SEED}"],
+        [sys.executable, "-m", "tests.support.chaos.cluster", str(directory), f"--faults={faults}", f"--seed={SEED}"],
         env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
         capture_output=True,
         text=True,
@@ -57,7 +58,11 @@ def test_cluster_under_random_faults_loses_nothing_and_protects_every_guest(
     )
     assert done.returncode == 0, done.stderr[-4000:]
     result = json.loads(done.stdout)
-    write_section("cluster", report(result))
+    with capsys.disabled():
+        sys.stdout.write(done.stdout)
+    if faults == FAULTS:
+        write_section("cluster", report(result))
     assert result["violations"] == [], done.stderr[-4000:]
-    assert sum(result["faults"].values()) == FAULTS
-    assert result["terms"].keys() >= {"failover", "switchover", "boot"}
+    assert sum(result["faults"].values()) == faults
+    assert result["terms"].keys() >= {"failover", "boot"}
+    assert "switchover" in result["terms"] or faults < FAULTS  # on a busy machine, one completes in about 50 faults

@@ -11,6 +11,7 @@ from __future__ import annotations
 import datetime as dt
 import multiprocessing
 import os
+import random
 import sys
 import time
 from collections import Counter
@@ -72,10 +73,13 @@ def _progress(report: Report) -> Report:
 
 
 def test_kills_at_all_failpoints_violate_no_guarantee(
-    tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str]
+    tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str], pytestconfig: pytest.Config
 ) -> None:
     seed = _option("SEED", 2014)
     plans = [*matrix(seed, _option("EACH", 10)), *random_kills(seed, _option("COUNT", 200))]
+    # Adjacent plans share a failpoint, so this sample is spread over the failpoints.
+    one_in, choose = pytestconfig.getoption("--one-in", 1), random.Random(seed).choice
+    plans = [choose(plans[first : first + one_in]) for first in range(0, len(plans), one_in)]
     base = tmp_path_factory.mktemp("k")
     began = time.monotonic()
     # Processes, not threads: each has the clients and oracles of one installation.
@@ -84,5 +88,6 @@ def test_kills_at_all_failpoints_violate_no_guarantee(
         reports = [_progress(report) for report in pool.map(partial(run_numbered, base), enumerate(plans))]
         text = _text(reports, seed, time.monotonic() - began)
         sys.stdout.write(text)
-    write_section("kills", text)
+    if one_in == 1:
+        write_section("kills", text)
     assert [(str(report.plan), report.violations) for report in reports if report.violations] == []

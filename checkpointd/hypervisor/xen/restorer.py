@@ -211,9 +211,8 @@ class XlRestorer:
                 f"run `xl destroy {other.domid}`."
             )
         domid = lifecycle.create(config)
-        if (
-            self._failover_log.records.load(info.uuid).arbiter is ArbiterKind.PAIR
-        ):  # otherwise the agent applies shutdown actions
+        # In a cluster, the agent applies the shutdown actions.
+        if self._failover_log.records.load(info.uuid).arbiter is ArbiterKind.PAIR:
             monitor.start(self._vm_host.directory.parent, domid, info.uuid)
         return domid
 

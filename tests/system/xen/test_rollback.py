@@ -47,7 +47,7 @@ def test_rollbacks_with_oxenstored(hosts: dict[str, Machine], record_property: R
 
 @pytest.mark.loses_host
 def test_rollbacks_with_c_xenstored(host_with_c_xenstored: Machine, record_property: Record, setting: str) -> None:
-    run_inside(host_with_c_xenstored, record_property, TESTS, *LOG, "-k", f"{MAIN} or released", setting=setting)
+    run_inside(host_with_c_xenstored, record_property, TESTS, *LOG, "-k", f"{MAIN} or promoted", setting=setting)
 
 
 def test_omitted_steps_release_and_timing(hosts: dict[str, Machine], record_property: Record) -> None:
