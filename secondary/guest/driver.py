@@ -175,9 +175,13 @@ class GuestDriver:
 
     @property
     def ram_pages(self) -> int:
-        """The number of pages that the replica takes or will take."""
+        """The number of pages that the replica takes or will take, also while its image is retained for a resync."""
         hello = self._connections.hello
-        return 0 if hello is None or self.is_idle or self.state in PROMOTED else hello.info.ram_pages
+        # An image file is retained indefinitely, and takes no memory unless its primary resyncs.
+        is_retained = self._worker.nbytes > 0 and (self._worker.in_memory or self.peer_connected)
+        if hello is None or self.state in PROMOTED or (self.is_idle and not is_retained):
+            return 0
+        return hello.info.ram_pages
 
     @property
     def secondary_vm_guest(self) -> DomainInfo | None:

@@ -533,6 +533,9 @@ class ReplicaWorker:
         """Close the replica. `remove`: also delete its image file."""
         self._close_vm()
         replica, self._replica = self._replica, None  # first: after an error, it must not be started again
-        self.nbytes, self._intact = 0, True
-        if replica is not None:
-            replica.close(remove=remove)
+        self._intact = True
+        try:
+            if replica is not None:
+                replica.close(remove=remove)
+        finally:
+            self.nbytes = 0  # last, or a resync would be refused for the memory that is being freed

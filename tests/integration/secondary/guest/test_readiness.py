@@ -70,3 +70,22 @@ def test_all_callers_give_the_same_verdict(
         capacity.return_value = replace(ENOUGH, **changes)
         until(lambda: lab.secondary.domain()["not_ready"], "the next periodic check")
         assert lab.secondary.domain()["not_ready"]["code"] == code
+
+
+@pytest.mark.parametrize(("keep_pages", "reply"), [(True, m.HelloAck), (False, m.Refused)])
+def test_resync_on_a_full_host_is_admitted_only_into_the_retained_pages(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, keep_pages: bool, reply: type[m.Message]
+) -> None:
+    """After --max-output-delay, the primary invalidates the replica and opens a new session."""
+    engine = lab.engine().protect()
+    monkeypatch.setattr(lab.secondary.hypervisor, "capacity", lambda: replace(ENOUGH, xen="", memory_free=0))
+    engine.control.send(m.Invalidate("output was delayed", keep_pages=keep_pages))
+    engine.wait(m.Invalidated)
+    until(lambda: keep_pages or not lab.secondary.domain()["reserved_bytes"], "the release of the pages")
+    resync = lab.engine(session=8)
+
+    def replies() -> set[type[m.Message]]:
+        return {type(each) for each in list(resync.got)} & {m.HelloAck, m.Refused}
+
+    until(replies, "the reply to HELLO")
+    assert replies() == {reply}
