@@ -9,9 +9,9 @@ The comment on each field of Status is its description in the reference manual.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -28,7 +28,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import selector
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.errors import StateError, problem_of
 from checkpointd.util.problem import Problem, ProblemCode
 
 SCHEMA: Final = 4  # of `status --json`; increases when a field is removed or changes its meaning
@@ -70,16 +70,22 @@ class LocalFacts:
     daemons: Sequence[DaemonStatus] = ()
     blocked: Sequence[BlockedGuest] = ()
     records: Sequence[Ownership] = ()  # one for each guest and namespace
+    unreadable: Mapping[str, Problem] = field(default_factory=dict)  # why a guest's record is not among them, by UUID
 
     @classmethod
     def read(cls, name: str, run_dir: Path, state_dir: Path) -> LocalFacts:
         """Raises DaemonError if the daemons cannot be listed."""
         running = daemons.query_all(run_dir)
         records: list[Ownership] = []
-        with suppress(OSError, CheckpointdError):  # the state directory belongs to another user
+        unreadable: dict[str, Problem] = {}
+        with suppress(OSError):  # the state directory belongs to another user
             for store in OwnershipStore.all_in(state_dir):
-                records += store.records()
-        return cls(name, time.time(), running, daemons.blocked_guests(run_dir, running), records)
+                for uuid in store.uuids():
+                    try:
+                        records.append(store.load(uuid))
+                    except StateError as error:
+                        unreadable[uuid] = problem_of(error)
+        return cls(name, time.time(), running, daemons.blocked_guests(run_dir, running), records, unreadable)
 
 
 def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequence[str] = ()) -> Status:
@@ -111,13 +117,14 @@ def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequ
 def _guests(local: LocalFacts, cluster: ClusterSummary | None) -> tuple[list[GuestSummary], list[GuestSummary]]:
     """Return the current guests, and those whose protection was ended."""
     managed, left = (cluster.guests, cluster.left) if cluster else ((), {})
-    guests = [replace(guest, split_brain=_LocalGuest(guest.uuid, local).split_brain) for guest in managed]
+    guests = [_LocalGuest(guest.uuid, local).added_to(guest) for guest in managed]
     former: list[GuestSummary] = []
     uuids = {
         *(guest.uuid for guest in daemons.guests_of(local.daemons)),
         *(daemon.id for daemon in local.daemons if daemon.role == "primary"),
         *(guest.uuid for guest in local.blocked),
         *(record.uuid for record in local.records),
+        *local.unreadable,
     }
     for uuid in sorted(uuids - {guest.uuid for guest in managed}):
         guest = _LocalGuest(uuid, local)
@@ -166,6 +173,7 @@ class _LocalGuest:
         self._primary_error = next((daemon.error for daemon in local.daemons if daemon.id == uuid), None)
         self._blocked = next((each for each in local.blocked if each.uuid == uuid), None)
         self._records = [record for record in local.records if record.uuid == uuid]
+        self._unreadable = local.unreadable.get(uuid)
         self._term = max([0, *(each.term for each in statuses), *(record.term for record in self._records)])
         self._is_served = any(not each.inactive for each in statuses)
         self.split_brain = next((record.conflict for record in self._records if record.conflict), None)
@@ -196,9 +204,16 @@ class _LocalGuest:
             replica=self._secondary,
         )
 
+    def added_to(self, guest: GuestSummary) -> GuestSummary:
+        """Return the cluster's summary of the guest, with the faults of this host's record."""
+        if self._unreadable and self._local.name in (guest.host, guest.standby):
+            state, detail = worst([(GuestState.UNKNOWN, self._unreadable), (guest.state, guest.detail)])
+            guest = replace(guest, state=state, detail=detail, lag_ns=None)
+        return replace(guest, split_brain=self.split_brain)
+
     def is_former(self, left_in_term: int | None) -> bool:
         """Return whether its protection was ended by request. `left_in_term`: when it has left the cluster, if ever."""
-        if self._has_primary or self._replica or self.split_brain:
+        if self._has_primary or self._replica or self.split_brain or self._unreadable:
             return False
         if left_in_term is not None and self._term <= left_in_term:
             return True
@@ -219,6 +234,8 @@ class _LocalGuest:
         return None if status is None or status.inactive or status.state is SecondaryState.ACTIVE else status
 
     def _verdicts(self) -> Iterator[Verdict]:
+        if self._unreadable:
+            yield GuestState.UNKNOWN, self._unreadable
         if self._primary_error:
             yield GuestState.UNKNOWN, self._primary_error
         elif self._blocked:

@@ -22,6 +22,8 @@ from checkpointd.util.problem import Problem, ProblemCode
 
 # The states of a replica with which the standby can still take the guest over.
 _TAKING_OVER: Final = (ReplicaState.PEER_LOST, ReplicaState.CLAIMING, ReplicaState.CLAIMED, ReplicaState.PROMOTING)
+_BEFORE_PROTECTION: Final = (PrimaryState.CONNECTING, PrimaryState.SYNCING)
+_IN_PROGRESS: Final = (GuestState.SYNCING, GuestState.SWITCHING)
 _UNRESPONSIVE: Final = GuestState.UNKNOWN, Problem("daemon-unresponsive", "Its primary or secondary does not respond.")
 
 
@@ -77,6 +79,13 @@ class GuestSummary:
     @property
     def roles(self) -> list[GuestStatus]:
         return [role for role in (self.primary, self.replica) if role]
+
+    @property
+    def is_progressing(self) -> bool:
+        """Whether a sync or a change of host is in progress. A resync may block the output until it completes."""
+        primary = self.primary
+        resyncing = primary and primary.state in _BEFORE_PROTECTION and not primary.peer_lost
+        return bool(resyncing) if self.state is GuestState.BLOCKED else self.state in _IN_PROGRESS
 
     @property
     def can_move(self) -> bool:
@@ -206,9 +215,13 @@ class _GuestView:
         self._owner, self._standby = report_of(record.owner), report_of(record.standby)  # None: the agent is down
         self._primary = next((each for each in statuses_of(record.owner) if isinstance(each, PrimaryStatus)), None)
         self._secondary = next((each for each in statuses_of(record.standby) if isinstance(each, ReplicaStatus)), None)
+        self._roles = self._primary, self._secondary
 
     def summary(self) -> GuestSummary:
         state, detail = self._verdict()
+        if state in (GuestState.UNPROTECTED, GuestState.SYNCING) and (blocked := self._blocked(*self._roles)):
+            # The role's hint is for a pair, where the operator starts the daemons.
+            state, detail = GuestState.BLOCKED, replace(blocked, hint=detail.hint if detail else "")
         return GuestSummary(
             name=self._spec.name,
             uuid=self._uuid,
@@ -230,6 +243,11 @@ class _GuestView:
         """The standby's replica, if it is of the record's term."""
         replica = self._standby.replica if self._standby else None
         return replica if replica and replica.term == self.record.term else None
+
+    def _blocked(self, *roles: GuestStatus | None) -> Problem | None:
+        """Return why one of `roles` reports the guest as blocked in the record's term. Agents' reports omit that."""
+        verdicts = (role.verdict for role in roles if role and role.term == self.record.term)
+        return next((problem for state, problem in verdicts if state is GuestState.BLOCKED), None)
 
     def _verdict(self) -> Verdict:
         owner = self._owner
@@ -293,14 +311,14 @@ class _GuestView:
         if current is EngineState.UNRESPONSIVE or (replica and replica.state is ReplicaState.UNRESPONSIVE):
             return _UNRESPONSIVE
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
-        return GuestState.SYNCING, Problem("copying", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
+        return GuestState.SYNCING, Problem("full-sync", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
 
     def _replicating(self, owner: GuestReport) -> Verdict:
         """Return the verdict for a guest whose engine and replica agree in the record's term."""
         if frozen := self._state.frozen_guests.get(self._uuid):
             return GuestState.UNPROTECTED, frozen
         if self._has_statuses:
-            verdict = worst(role.verdict if role else _UNRESPONSIVE for role in (self._primary, self._secondary))
+            verdict = worst(role.verdict if role else _UNRESPONSIVE for role in self._roles)
             if verdict[0] is not GuestState.PROTECTED:
                 return verdict
         if self._spec.move_to == self.record.standby and self._obstacle("") is None:
@@ -315,6 +333,8 @@ class _GuestView:
         if status and (defect := status.suspect or (vm and vm.lost)):
             hint = f"Run `checkpointd runbook {'failed' if status.suspect else defect.code}`."
             return GuestState.BLOCKED, Problem(defect.code, f"{self._standby_name}: {defect.message}", hint)
+        if blocked := self._blocked(status):
+            return GuestState.BLOCKED, replace(blocked, message=f"{self._standby_name}: {blocked.message}")
         return self._pending("failing-over", message)
 
     def _pending(self, code: ProblemCode, message: str) -> Verdict:

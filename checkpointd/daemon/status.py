@@ -20,6 +20,7 @@ Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, 
 # The problems that determine the guest's state, in any state of the role that reports them.
 _STATE_BY_PROBLEM: Final[dict[ProblemCode, GuestState]] = {
     "output-blocked": GuestState.BLOCKED,
+    "primary-stuck": GuestState.UNKNOWN,
     "sync-interrupted": GuestState.UNKNOWN,
     "sync-abandoned": GuestState.UNKNOWN,
     "readiness-check-pending": GuestState.SYNCING,

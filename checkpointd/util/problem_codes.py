@@ -16,14 +16,14 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["owner-unreachable"], "Owner is unreachable"]
     | Annotated[Literal["no-daemon"], "State is unknown"]
     | Annotated[Literal[
-        "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "copying", "daemon-unresponsive",
+        "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "full-sync", "daemon-unresponsive",
         "possible-replica", "foreign-secondary", "secondary-failed",
     ], "Cluster guest is unprotected"]
     | Annotated[Literal[
         "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped",
     ], "Cluster guest is switching or stopped"]
     | Annotated[Literal[
-        "engine-not-restarted", "claimed",
+        "engine-restart-timeout", "claimed",
     ], "Standby is waiting for the agent"]
     | Annotated[Literal["agent-unreachable"], "Host is down"]
     | Annotated[Literal["no-quorum"], "etcd has no quorum"]

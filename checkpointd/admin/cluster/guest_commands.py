@@ -496,8 +496,8 @@ class Operations:
     def _is_stuck(self, survey: Survey, uuid: str) -> bool:
         """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""
         guest = survey.guest(uuid)
-        active = guest.state in (GuestState.SYNCING, GuestState.SWITCHING)
-        return self._has_lasted(uuid, not active and guest.detail is not None and guest.detail.code not in _QUEUED)
+        has_problem = guest.detail is not None and guest.detail.code not in _QUEUED
+        return self._has_lasted(uuid, has_problem and not guest.is_progressing)
 
     def _has_lasted(self, key: str, condition: bool) -> bool:
         """Return whether `condition` has been true at every call with this key for PATIENCE."""

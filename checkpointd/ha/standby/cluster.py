@@ -36,7 +36,7 @@ class ClusterStandbyArbiter:
                 if unreachable_ns:
                     return [a.DeclareLost(problems.OWNER_UNREACHABLE)]
                 if state is SecondaryState.ENGINE_LOST and now_ns - self._engine_lost_ns >= self._engine_restart_ns:
-                    return [a.DeclareLost(problems.ENGINE_NOT_RESTARTED)]
+                    return [a.DeclareLost(problems.ENGINE_RESTART_TIMEOUT)]
             case a.EngineLost(reason, _, now_ns):
                 if first_report := not standby.engine_reported_lost:
                     self._engine_lost_ns = now_ns

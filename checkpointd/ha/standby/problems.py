@@ -14,8 +14,7 @@ PROBING = Problem(
     "failover if it is lost.",
 )
 ENGINE_RESTART_TIMEOUT = Problem(
-    "engine-restart-timeout",
-    "The engine was not restarted in time. The secondary attempts to fence the host and fail over.",
+    "engine-restart-timeout", "The engine was not restarted within --engine-restart-timeout. A failover is attempted."
 )
 NEIGHBOURS_REACHABLE = Problem(
     "engine-unreachable",
@@ -78,15 +77,9 @@ def replica_stale(epoch: int | None, ahead_ns: int) -> Problem:
 
 # ---------------------------------------------------------------- in a cluster
 
-_CHECK_AGENT = "If this persists, check the agent and etcd with `checkpointd status`."
 OWNER_UNREACHABLE = Problem(
     "owner-unreachable",
     "No heartbeat from the primary within --peer-timeout. The agent starts a failover if etcd has quorum.",
-    _CHECK_AGENT,
-)
-ENGINE_NOT_RESTARTED = Problem(
-    "engine-not-restarted",
-    "The engine was not restarted within --engine-restart-timeout. The agent starts a failover if etcd has quorum.",
-    _CHECK_AGENT,
+    "If this persists, check the agent and etcd with `checkpointd status`.",
 )
 CLAIMING = Problem("claiming", "Acknowledgements have stopped. The disks and the claim are being stored.")

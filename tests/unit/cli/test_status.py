@@ -35,6 +35,7 @@ from checkpointd.daemon.status import (
 )
 from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.secondary.guest.status import primary_stuck
 from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
 from checkpointd.util.domain_info import EndReason
@@ -281,6 +282,23 @@ def test_split_brain_is_shown_beside_a_ready_daemon_and_fails(fake: FakeDaemons,
     assert code == 1
     assert "kv: On this host: Split brain: details" in text
     assert [guest["split_brain"]["code"] for guest in json.loads(run("--json")[1])["guests"]] == ["split-brain"]
+
+
+def test_damaged_record_is_shown_and_hides_no_other_record(fake: FakeDaemons, run: Run, tmp_path: Path) -> None:
+    fake.primary()
+    records = OwnershipStore(tmp_path)
+    records.update(OTHER, lambda old: replace(old, name="mail"))
+    records.path(OTHER).write_text("{")
+    code, text = run()
+    assert (code, "is damaged" in unwrapped(text), run("kv")[0]) == (1, True, 0)
+    records.update(UUID, lambda old: replace(old, conflict=Problem("split-brain", "Split brain.")))
+    assert "kv: On this host: Split brain." in run()[1]
+
+
+def test_standby_of_a_stuck_primary_does_not_show_the_guest_as_protected(fake: FakeDaemons, run: Run) -> None:
+    fake.secondary(replace(STANDBY, reason=primary_stuck(30 * SECOND)))
+    code, text = run()
+    assert (code, "Guests: 1 unknown" in text) == (1, True)
 
 
 def test_long_names_are_shortened_in_the_middle(fake: FakeDaemons, run: Run) -> None:

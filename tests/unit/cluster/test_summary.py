@@ -39,7 +39,7 @@ from checkpointd.primary.colo import problems as colo_problems
 from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 INFO = DomainInfo(UUID, 4, "web", 1000, 1000, "embedded", HostIdentity("", 1, 1))
@@ -130,7 +130,7 @@ CASES: dict[str, tuple[Status, str]] = {
     "engine hangs": (summary(engine(EngineState.UNRESPONSIVE)), "unknown daemon-unresponsive"),
     "primary's status is missing": (summary(without_status=ALPHA), "unknown daemon-unresponsive"),
     "secondary's status is missing": (summary(without_status=BETA), "unknown daemon-unresponsive"),
-    "first copy": (summary(engine(EngineState.SYNCING), replica(ReplicaState.SYNCING)), "syncing copying"),
+    "first copy": (summary(engine(EngineState.SYNCING), replica(ReplicaState.SYNCING)), "syncing full-sync"),
     "no standby": (summary(RUNNING, record=ALONE), "unprotected awaiting-standby"),
     "standby refuses": (summary(replace(RUNNING, problem=FULL), record=ALONE), "unprotected out-of-space"),
     "switchover requested": (summary(move_to=BETA.id), "switching switching-over"),
@@ -248,6 +248,40 @@ def test_member_with_pair_guest_lists_it_in_the_same_table_and_counts_it(problem
 def test_guest_that_has_left_the_cluster_counts_only_after_a_failover_in_a_pair(term: int, protected: bool) -> None:
     active = ReplicaStatus(uuid=UUID, state=SecondaryState.ACTIVE, since=0, term=term)
     assert summary(RUNNING, desired=Desired.UNMANAGED, local=local_daemons(active)).protected is protected
+
+
+OUTPUT_BLOCKED = primary(term=2, not_ready=Problem("output-blocked", "Output is blocked."))
+
+
+def secondary(state: SecondaryState, code: ProblemCode) -> ReplicaStatus:
+    return ReplicaStatus(uuid=UUID, state=state, since=0, term=2, reason=Problem(code, "It has failed."))
+
+
+@pytest.mark.parametrize(
+    ("owner", "standby", "role"),
+    [
+        (engine(EngineState.SYNCING), STANDING_BY, replace(OUTPUT_BLOCKED, state=PrimaryState.SYNCING)),
+        (PROTECTING, None, OUTPUT_BLOCKED),
+        (None, STANDING_BY, secondary(SecondaryState.ENGINE_LOST, "engine-lost")),
+        (None, replica(ReplicaState.CLAIMING), secondary(SecondaryState.CLAIMING, "claim-failed")),
+    ],
+    ids=["resync", "standby's agent is down", "engine and agent are down", "claim is not stored"],
+)
+def test_guest_that_is_blocked_in_a_pair_is_blocked_in_a_cluster(
+    owner: GuestReport | None, standby: GuestReport | None, role: GuestStatus
+) -> None:
+    (pair,), (cluster,) = status_of(local_daemons(role), None).guests, summary(owner, standby, statuses=(role,)).guests
+    assert pair.detail
+    assert cluster.detail
+    assert (pair.state, cluster.state, cluster.detail.code) == ("blocked", "blocked", pair.detail.code)
+    assert cluster.is_progressing == (role.state is PrimaryState.SYNCING)
+    assert summary(owner, standby, statuses=(replace(role, term=1),)).guests[0].state != "blocked"
+
+
+@pytest.mark.parametrize(("name", "state"), [("alpha", "unknown"), ("beta", "unknown"), ("gamma", "protected")])
+def test_damaged_record_counts_on_the_owner_and_the_standby(name: str, state: str) -> None:
+    local = LocalFacts(name, 0, unreadable={UUID: Problem("state-error", "It is damaged.")})
+    assert [guest.state for guest in summary(local=local).guests] == [state]
 
 
 def test_split_brain_on_a_third_host_is_critical_there() -> None:
