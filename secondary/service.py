@@ -32,7 +32,7 @@ from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary import preflight
 from checkpointd.secondary.commands import CommandHandler
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.guest.admission import LocalDomains, refusal_code, refuse_clone
+from checkpointd.secondary.guest.admission import AdmissionError, LocalDomains, refusal_code, refuse_clone
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.fencer import create_fence
@@ -49,7 +49,7 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
-from checkpointd.util.errors import CheckpointdError, RefusedError, StateError
+from checkpointd.util.errors import CheckpointdError, StateError
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
@@ -398,7 +398,7 @@ class SecondaryService:
             driver = self._guests.follow(record)
             arbiter, sender = arbiter_of(record), Sender(hello.arbiter, peer.key.decode(), hello.term)
             if problem := arbiter.refusal(record, sender):
-                raise RefusedError(problem)
+                raise AdmissionError(problem)
             if not arbiter.admits(record, sender) or (driver and driver.machine.muted):
                 log.debug("%s: Ignored a HELLO of term %d from %s.", uuid, hello.term, peer.address)
                 self._dropped["HELLO"] += 1
@@ -411,7 +411,7 @@ class SecondaryService:
                 return  # the next process answers
             admitted = failed_over or (driver is not None and driver.ram_pages >= info.ram_pages)
             if problem := self._readiness.problem_without_blocking(info, admitted=admitted):
-                raise RefusedError(problem)
+                raise AdmissionError(problem)
             # The hypervisor is not queried for a guest that has a session or a replica here.
             here = self._runs_other_domain(uuid, identity_of(info), quiet=retry) if idle or failed_over else False
             if here is None:  # a wrong reply would pause the guest on the primary, or let it run twice

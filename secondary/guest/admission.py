@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 DOMAIN_CACHE_NS = 500_000_000  # one listing of the domains serves all guests for this long
 
 
-class RefusedError(CheckpointdError):
+class AdmissionError(CheckpointdError):
     """The readiness check or the arbiter has refused a guest."""
 
     def __init__(self, problem: Problem) -> None:
@@ -37,7 +37,7 @@ def refuse_clone(info: DomainInfo) -> NoReturn:
 def refusal_code(error: CheckpointdError) -> ProblemCode:
     """Return the code of the REFUSED message for this error (docs/reference/wire-protocol.md)."""
     match error:
-        case RefusedError():
+        case AdmissionError():
             return error.problem.code
         case StateError():
             return "state"
