@@ -11,6 +11,7 @@ from typing import assert_never
 from checkpointd.ha import permits
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.disk.monitor import VolumeMonitor
 from checkpointd.secondary.guest.event_queue import GuestJobs
@@ -87,7 +88,7 @@ class FailoverDriver:
             case ev.CancelPromotion():
                 jobs.replica.submit(self._prepare_cancellation, step)
             case ev.AdoptTerm() | ev.AdoptRecord():
-                jobs.record.submit(self._store, step)
+                jobs.record.submit(self._store, machine.record, step)
             case ev.StartGuest(_, secondary_vm, may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
             case ev.ResumeFailover():
@@ -100,7 +101,8 @@ class FailoverDriver:
     def on_write_prepared(self, event: WritePrepared) -> ev.RecordFailed | None:
         if event.problem is not None:
             return ev.RecordFailed(event.write, event.problem, self._host.clock())
-        self._jobs.record.submit(self._store, event.write)
+        if event.write == self._machine.writing:  # otherwise its term has ended meanwhile
+            self._jobs.record.submit(self._store, self._machine.record, event.write)
         return None
 
     # ------------------------------------------------------------ jobs
@@ -127,18 +129,26 @@ class FailoverDriver:
             return WritePrepared(write, str(error))
         return WritePrepared(write)
 
-    def _store(self, write: ev.RecordWrite) -> ev.RecordStored | ev.RecordFailed:
-        return store(self._host.records, self._host.options.run_dir, self._uuid, write, self._host.clock)
+    def _store(self, known: Ownership, write: ev.RecordWrite) -> ev.RecordStored | ev.RecordFailed:
+        return store(self._host.records, self._host.options.run_dir, known, write, self._host.clock)
 
 
 def store(
-    records: OwnershipStore, run_dir: Path, uuid: str, write: ev.RecordWrite, clock: Clock
+    records: OwnershipStore, run_dir: Path, known: Ownership, write: ev.RecordWrite, clock: Clock
 ) -> ev.RecordStored | ev.RecordFailed:
-    """Apply `write` to a guest's record and permit, and return the result once it is on stable storage."""
+    """Apply `write` to a guest's record and permit, and return the result once it is on stable storage.
+
+    `known`: the state machine's record. Nothing is changed if the guest has joined or left a cluster since, because the
+    terms of two arbiters are unrelated.
+    """
+
+    def change(old: Ownership) -> Ownership:
+        return write.apply(old, boot_id()) if old.arbiter is known.arbiter else old
+
     try:
         if isinstance(write, ev.StoreClaim):
             failpoints.point("secondary.before-claim")
-        record = permits.update(records, run_dir, uuid, lambda old: write.apply(old, boot_id()))
+        record = permits.update(records, run_dir, known.uuid, change)
         match write:
             case ev.StoreClaim():
                 failpoints.point("secondary.after-claim")
@@ -149,6 +159,6 @@ def store(
     except CheckpointdError as error:
         found = None
         with suppress(StateError):  # a write can fail after it has replaced the record
-            found = records.load(uuid)
+            found = records.load(known.uuid)
         return ev.RecordFailed(write, str(error), clock(), found)
     return ev.RecordStored(write, record)

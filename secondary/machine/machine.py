@@ -119,7 +119,7 @@ class SecondaryMachine(MachineState):
             return
         self._recovering = False
         if self.state is SecondaryState.CLAIMED:
-            self.reason = problems.CLAIMED
+            self.reason = self.defect or problems.CLAIMED
         elif begun and begun.is_ahead_of(record) and begun.phase is not FailoverPhase.FENCING:
             self._claim(_claim_of(begun))
         else:
@@ -686,12 +686,12 @@ class SecondaryMachine(MachineState):
             self._on_cancelled(record)
         elif record.term > self.term or self.claim is None:
             self._obey(record)
-        elif record.has_claim:
+        elif record.has_claim and record.copy is not Copy.UNKNOWN:
             self.record, self.failure = record, None
             self._enter(
                 SecondaryState.CLAIMED, self.defect if self.defect and not self.overridden else problems.CLAIMED
             )
-        elif self.committed is not None:  # the record was lost, and the claim with it
+        elif self.committed is not None:  # the record was lost or restored, and the claim with it
             self._claim(self.claim)
         else:
             self._close_session(problems.term_ended(record.term))
@@ -702,6 +702,9 @@ class SecondaryMachine(MachineState):
         match event.write:
             case ev.AdoptTerm():
                 self._refuse_term(problems.term_not_stored(event.text))
+                if event.record and event.record.term > self.term and self.has_replica:
+                    # The write has replaced the record, so no claim could follow a fence.
+                    self._invalidate(problems.superseded(event.record.term))
             case ev.StoreClaim():
                 self._fail(problems.claim_failed(event.text), event.now_ns + RETRY_NS)
             case ev.AdoptRecord(_, successor):

@@ -49,7 +49,7 @@ class SessionState:
     acked: int = 0  # the session's last acked epoch; 0: none
     pending: list[int] = field(default_factory=list)  # acked and not committed, including the previous session's
     committed: int | None = None  # the replica's epoch; None: there is no replica
-    handover: int | None = None  # the epoch of the last accepted HANDOVER
+    handover: int | None = None  # the epoch of an accepted HANDOVER; ends with the replica
     # Epochs that were pending when an invariant failed. Their commit is not awaited, but a failed audit still counts.
     abandoned: list[int] = field(default_factory=list)
     # Replies that wait until the disks of a new session are open, by type. None: replies are sent immediately.
@@ -86,7 +86,7 @@ class SessionState:
         self.output_acked, self.vm_lost, self.boots = False, None, False
 
     def clear_replica(self) -> None:
-        self.committed = None
+        self.committed = self.handover = None
         self.supersede_vm()
 
 

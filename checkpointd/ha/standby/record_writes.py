@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.term import TermRecord
 
 
@@ -52,8 +52,9 @@ class AdoptRecord:
     successor: TermRecord
 
     def apply(self, record: Ownership, _boot_id: str) -> Ownership:
+        """Change nothing in a record that was restored or copied, because that has lost its failover."""
         unresolved = record.term == self.term and (record.has_claim or record.is_promotion_cancelled)
-        return record.adopted(self.successor) if unresolved else record
+        return record.adopted(self.successor) if unresolved and record.copy is not Copy.UNKNOWN else record
 
 
 @dataclass(frozen=True, slots=True)

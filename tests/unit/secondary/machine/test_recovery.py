@@ -93,3 +93,11 @@ def test_successor_after_fence_keeps_what_clients_may_have_seen(
     (step,) = of_kind(ev.StoreClaim, successor(standby(*events), FENCED).handle(timeout()))
     assert isinstance(step, ev.StoreClaim)
     assert (step.secondary_vm, step.complete) == (merges, complete)
+
+
+def test_successor_reports_the_defect_that_blocks_its_stored_claim() -> None:
+    failed = standby(ev.OutputMatched(1, 1, 2, 1), ev.SecondaryVmEnded("it has crashed", has_disks=False))
+    machine = successor(failed, PAIR.claimed(1, 1, proof="an operator has confirmed it", complete=False))
+    assert machine.handle(timeout()) == []
+    assert machine.reason == machine.defect
+    assert of_kind(ev.AdoptRecord, machine.handle(ev.OverrideRequested()))

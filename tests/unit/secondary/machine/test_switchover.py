@@ -20,6 +20,7 @@ from tests.support.rigs.secondary_machine import (
     fail_write,
     feed,
     fencing,
+    final,
     hello,
     in_standby,
     of_kind,
@@ -72,6 +73,14 @@ def test_handover_waits_for_the_commit_and_audit_of_its_epoch(audit_fails: bool)
 def test_handover_of_another_epoch_or_session_changes_nothing(event: ev.HandoverReceived) -> None:
     secondary = in_standby()
     assert feed(secondary, event) == []
+    assert state(secondary) is SecondaryState.STANDBY
+
+
+def test_handover_does_not_apply_to_a_later_replica_with_the_same_epoch() -> None:
+    """A reinstalled host numbers its epochs from 1 again. A claim would start a second copy of its running guest."""
+    secondary = in_standby()
+    feed(secondary, HANDOVER, win_claim, ev.GuestStarted(7))
+    feed(secondary, hello(2, term=3), final(1, session=2), committed(1))
     assert state(secondary) is SecondaryState.STANDBY
 
 
