@@ -9,7 +9,7 @@ from pathlib import Path
 
 from checkpointd.ha import permits
 from checkpointd.ha.owner.arbiter import LaterTerm, OwnerArbiter
-from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.util.domain_info import DomainInfo, identity_of
@@ -52,7 +52,9 @@ class EngineRecord:
         def updated(record: Ownership) -> Ownership:
             # A failover within this host, the guest's next domain or the agent may have changed the record meanwhile.
             nonlocal current
-            current = record.domain == identity_of(self._info) and not self.arbiter.has_ended(record)
+            # A lost or restored record names no domain, but a later term must be stored before output is released.
+            replaces_lost = record.copy is Copy.UNKNOWN and status.unprotected is not None
+            current = (record.domain == identity_of(self._info) or replaces_lost) and not self.arbiter.has_ended(record)
             return status.apply_to(record) if current else record
 
         try:

@@ -11,6 +11,7 @@ import socket
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from checkpointd.admin import daemons
 from checkpointd.admin.cluster.client import ClusterClient
@@ -21,7 +22,7 @@ from checkpointd.daemon import history, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus
-from checkpointd.daemon.units import format_duration
+from checkpointd.daemon.units import SECOND, format_duration
 from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.primary.machine import problems
 from checkpointd.primary.switchover_client import POLL, switchover_status
@@ -29,17 +30,21 @@ from checkpointd.util import selector
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError, UsageError
 
+# ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a warm
+# domain, in which the toolstack reads all of the guest's memory.
+PAIR_TIMEOUT: Final = 300 * SECOND
+
 
 def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, output: Output, timeout: int | None) -> None:
     """Move a protected guest to the host `to`, by default its standby, and wait for the result. `timeout`: in ns; None:
-    no limit. Raises ProtectionLostError at the timeout, and another CheckpointdError if the guest has not moved or the
-    result is not known.
+    PAIR_TIMEOUT, or no limit in a cluster. Raises ProtectionLostError at the timeout, and another CheckpointdError if
+    the guest has not moved or the result is not known.
     """
     if membership := _cluster_of(run_dir, state_dir, guest):
         with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
             Operations(client, output, timeout).switchover(guest, to)
     else:
-        _request_from_primary(run_dir, guest, to, output, timeout)
+        _request_from_primary(run_dir, guest, to, output, PAIR_TIMEOUT if timeout is None else timeout)
 
 
 def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None:
@@ -54,7 +59,7 @@ def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None
     return membership
 
 
-def _request_from_primary(run_dir: Path, guest: str, to: str | None, output: Output, timeout: int | None) -> None:
+def _request_from_primary(run_dir: Path, guest: str, to: str | None, output: Output, timeout: int) -> None:
     found = daemons.find(run_dir, PrimaryStatus, guest)
     if found is None:
         raise NoSuchDomainError(
@@ -85,13 +90,13 @@ def _request_from_primary(run_dir: Path, guest: str, to: str | None, output: Out
     output.line(f"  checkpointd primary {name} --secondary {here}{namespace}")
 
 
-def _await_exit(primary: DaemonEntry, status: PrimaryStatus, output: Output, timeout: int | None) -> None:
+def _await_exit(primary: DaemonEntry, status: PrimaryStatus, output: Output, timeout: int) -> None:
     """Wait until the primary has exited, which it does after it has destroyed the old domain."""
     began = time.monotonic_ns()
     while has_primary(Path(primary.state_dir), status.uuid):
         with suppress(DaemonError):  # it is exiting
             status = switchover_status(primary)
-        if timeout is not None and time.monotonic_ns() - began >= timeout:
+        if time.monotonic_ns() - began >= timeout:
             raise ProtectionLostError(
                 f"Timed out after {format_duration(timeout)}. The switchover of {status.name} continues. "
                 f"{status.reason or 'See `checkpointd status`.'}"

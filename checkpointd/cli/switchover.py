@@ -6,6 +6,7 @@ import argparse
 
 from checkpointd.admin import switchover
 from checkpointd.cli import arguments, cluster_commands
+from checkpointd.daemon.units import format_duration
 
 DESCRIPTION = """\
 Move a protected guest to the host that has its replica, with its memory, its disks and its open connections.
@@ -24,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("guest", metavar="GUEST", help="the guest's name or UUID")
     parser.add_argument("--to", metavar="HOST", help="the host to move it to (default: its standby)")
     arguments.add_run_dir(parser)
-    cluster_commands.add_arguments(parser)
+    cluster_commands.add_arguments(parser, f"{format_duration(switchover.PAIR_TIMEOUT)}; in a cluster, no limit")
 
 
 def run(args: argparse.Namespace) -> int:

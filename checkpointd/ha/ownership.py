@@ -214,6 +214,17 @@ class Ownership:
         """Return whether the guest has booted here since the failover that began `term`, also after an override."""
         return bool((self.failover and self.failover.booted) or (self.term > term and self.domain))
 
+    def has_not_taken_over(self, term: int) -> bool:
+        """Return whether the record proves that the guest has not run here since `term`, or that an operator has
+        discarded that run. A stale copy is no proof: the guest may have run here, and moved on to a third host.
+        """
+        if self.copy is not Copy.STALE or self.has_claim:
+            return False
+        if not self.generations:
+            return all(volume.content is VolumeContent.DISCARDED for volume in self.volumes)
+        relinquished = self.cause is Cause.RELINQUISH and self.term == term + 2  # its claim had won term + 1
+        return self.term <= term or relinquished
+
     @property
     def is_promotion_cancelled(self) -> bool:
         return self.failover is not None and self.failover.phase is FailoverPhase.CANCELLED

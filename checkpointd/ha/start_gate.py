@@ -1,4 +1,4 @@
-"""The start gate: no domain of a guest runs on this host unless arbiter.may_start() allows it.
+"""The start gate: no domain of a guest runs on this host unless start_rules.may_start() allows it.
 
 Xen's hotplug scripts call admit() for each disk and network interface of a new domain, while libxl still keeps it
 paused. That covers `xl create`, `xl restore`, xendomains and reboots. An embedded guest's host calls it too.
@@ -64,7 +64,7 @@ def admit(
     """Permit a domain to run with these volumes, by the guest's names for them, and store that it begins a generation.
     Call it again for each further device of the domain.
 
-    `domain`: its identity_of(). `incoming`: see arbiter.Start. `exclusive`: refuse a volume that is in use.
+    `domain`: its identity_of(). `incoming`: see StartAttempt. `exclusive`: refuse a volume that is in use.
     `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
     grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a guest of a
     cluster is refused.

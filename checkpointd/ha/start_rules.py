@@ -88,11 +88,18 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
     if record.copy is Copy.UNKNOWN or record.has_replica or record.has_claim or (owner_only and not is_current):
         return _not_current(record)
     # In a pair, a boot ends a promotion that has failed. In a cluster, the agent decides between that and a relinquish.
-    if record.is_promotion_cancelled or (record.awaits_etcd and not start.incoming):
+    if record.awaits_etcd and not start.incoming:
         return Problem(
             RefusalCode.REPLICA,
             f"A failover of {guest} to this host is in progress, so the guest is not started from its disks.",
             "Check `checkpointd status`.",
+        )
+    if record.is_promotion_cancelled:
+        return Problem(
+            RefusalCode.REPLICA,
+            f"A switchover has failed, and this host is returning {guest} to its former owner. It is not started.",
+            f"Start the secondary here, which completes that. If the other host is lost, make sure that it is off and "
+            f"run {force}.",
         )
     if refusal := _volume_refusal(record, start):
         return refusal

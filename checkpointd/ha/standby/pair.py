@@ -293,7 +293,7 @@ class PairStandbyArbiter:
 
     @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply:
-        if record.copy is Copy.STALE and not record.has_claim and guest_here is False:
+        if record.has_not_taken_over(term) and guest_here is False:
             return HandoverReply(HandoverOutcome.DECLINED, problems.HANDOVER_WITHOUT_REPLICA)
         if record.copy is Copy.CURRENT and record.term > term and guest_here:  # an operator has booted it
             return HandoverReply(HandoverOutcome.RUNNING)

@@ -16,7 +16,7 @@ from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership, VolumeContent
-from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha.start_rules import RefusalCode, StartAttempt, may_start
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.secondary.disk import DirectFile, Write
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
@@ -336,3 +336,29 @@ def test_assign_volume_of_another_guest_is_refused_until_it_is_unassigned(host: 
     ownership_overrides.unassign(host.guest, host.image)
     assert (host.record.volumes, host.record.generations) == ((), ())
     ownership_overrides.assign(host.records, SHOP, link)
+
+
+# -------------------------------------------------------------------- a failover whose secondary has died
+
+
+@pytest.mark.parametrize("discard", [False, True])
+@pytest.mark.parametrize("cancelled", [False, True])
+def test_stored_claim_or_cancellation_ends_by_advised_command_or_discard(
+    host: OwnedHost, cancelled: bool, discard: bool
+) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        host.change(lambda old: old.claimed(old.term, 1, proof="it was handed over", handover=True))
+    if cancelled:
+        host.change(lambda old: old.adopted(old.claim_record()).promotion_cancelled())
+    if discard:
+        ownership_overrides.discard(host.guest)
+        assert host.record.has_not_taken_over(1)
+    advice = str(may_start(host.record, StartAttempt(""), None))
+    if cancelled or discard:
+        assert "standalone web --force" in advice
+        standalone(host)
+    else:
+        assert "failover web --force" in advice
+        ownership_overrides.promote_disks(host.guest, host.state_dir)
+    assert may_start(host.record, StartAttempt(""), None) is None

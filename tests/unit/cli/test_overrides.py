@@ -181,3 +181,5 @@ def test_switchover_in_pair_stops_waiting_at_the_timeout(shell: Shell, monkeypat
     assert shell.run("switchover", "web", "--timeout", "1ms") == ProtectionLostError.exit_code
     assert [sent[0] for sent in shell.commands] == ["switchover"]
     assert "The switchover of web continues" in shell.output
+    monkeypatch.setattr(switchover, "PAIR_TIMEOUT", 1_000_000)
+    assert shell.run("switchover", "web") == ProtectionLostError.exit_code

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import errno
+import hashlib
+import json
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -350,3 +352,17 @@ def test_update_io_error_raises_and_retry_is_durable(on_disk: OwnershipStore, di
         assert on_disk.load(UUID) == new
     assert failures > 8
     assert disk.handles == {}
+
+
+def test_record_of_earlier_format_is_refused_and_gets_no_defaults(tmp_path: Path) -> None:
+    records = OwnershipStore(tmp_path)
+    records.update(UUID, lambda _: OLD)
+    stored = json.loads(records.path(UUID).read_bytes().splitlines()[0])
+    del stored["record"]["copy"]  # by default, it is current
+    stored["record"] |= {"owner": "peer", "secondary": "local", "cluster": None}
+    body = json.dumps(stored)
+    records.path(UUID).write_text(f"{body}\n{hashlib.sha256(body.encode()).hexdigest()}\n")
+    with pytest.raises(StateError, match=r"record\.copy is missing.*standalone"):
+        records.load(UUID)
+    records.replace_damaged(UUID)
+    assert records.load(UUID).copy is Copy.UNKNOWN

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.ha.owner.arbiter import LaterTerm
 from checkpointd.ha.owner.cluster import ClusterOwnerArbiter
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
@@ -102,3 +103,15 @@ def test_exit_of_earlier_term_is_not_stored(tmp_path: Path) -> None:
     assert records.load(INFO.uuid).replicated
     assert EngineRecord(records, INFO, ARBITER).store_exit(tmp_path, status)
     assert not records.load(INFO.uuid).replicated
+
+
+@pytest.mark.parametrize("in_cluster", [True, False])
+def test_override_is_stored_although_record_was_restored_under_engine(tmp_path: Path, in_cluster: bool) -> None:
+    records = OwnershipStore(tmp_path)
+    records.update(INFO.uuid, lambda _: (OWNER if in_cluster else OWNER.left_cluster()).restored())
+    record = EngineRecord(records, INFO, ARBITER if in_cluster else PairOwnerArbiter())
+    assert not record.store_exit(tmp_path, ExitStatus(0, problems.STOPPED))
+    assert record.store_exit(tmp_path, ExitStatus(0, problems.peer_fenced("it is off"), decision=LaterTerm(4)))
+    stored = records.load(INFO.uuid)
+    assert stored.term_record == TermRecord(4, stored.host, None, Cause.FORCED)
+    assert not set(stored.generations) & set(OWNER.generations)

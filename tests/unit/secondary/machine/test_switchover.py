@@ -6,7 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.ownership import (
+    Copy,
+    FailoverPhase,
+    FailoverRecord,
+    Lineage,
+    Ownership,
+    VolumeContent,
+    VolumeRecord,
+)
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState, handover
 from checkpointd.secondary.machine import events as ev
 from checkpointd.wire.messages import HandoverOutcome
@@ -164,7 +172,7 @@ def test_restarted_secondary_with_a_stored_term_is_pending_until_it_has_relinqui
     ("term", "copy", "guest_here", "expected"),
     [
         (1, Copy.STALE, False, HandoverOutcome.DECLINED),  # restarted before the term was stored
-        (2, Copy.STALE, False, HandoverOutcome.DECLINED),  # relinquished, or discarded by an operator
+        (2, Copy.STALE, False, HandoverOutcome.DECLINED),  # discarded by an operator
         (1, Copy.STALE, None, HandoverOutcome.PENDING),  # the hypervisor does not respond
         (3, Copy.CURRENT, False, HandoverOutcome.PENDING),  # `failover --force` has promoted the disks
         (3, Copy.CURRENT, True, HandoverOutcome.RUNNING),  # and the guest was booted
@@ -177,3 +185,30 @@ def test_reply_from_the_record_needs_proof(
     term: int, copy: Copy, guest_here: bool | None, expected: HandoverOutcome
 ) -> None:
     assert recorded_outcome(Ownership(UUID, term, copy=copy), guest_here=guest_here) is expected
+
+
+def test_stale_copy_that_may_have_run_is_not_declined_until_discarded() -> None:
+    replica = VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.REPLICA, "xvda")
+    assigned = VolumeRecord("/dev/vg/web", "LVM-2", VolumeContent.UNKNOWN)
+
+    def won(record: Ownership) -> Ownership:
+        claimed = record.claimed(record.term, 1, proof="it was handed over", handover=True)
+        return claimed.adopted(claimed.claim_record())
+
+    def relinquished(record: Ownership) -> Ownership:
+        return record.promotion_cancelled().adopted(record.relinquish_record())
+
+    standby = Ownership(UUID, 1).standing_by("alpha", Lineage(("a",)), [replica])
+    assert recorded_outcome(standby) is recorded_outcome(relinquished(won(standby))) is HandoverOutcome.DECLINED
+    ran = replace(won(standby), failover=None)
+    moved_on = ran.superseded()
+    standby_of_third = moved_on.in_term(3).standing_by("gamma", Lineage((*ran.generations, "c")), [replica])
+    for record in (
+        moved_on,
+        standby_of_third,
+        relinquished(won(standby_of_third)),
+        ran.outdated().with_volumes([assigned]),  # `disk assign` of a replacement
+        Ownership(UUID).outdated().with_volumes([assigned]),  # the same after a loss of the record
+    ):
+        assert recorded_outcome(record) is HandoverOutcome.PENDING, record
+        assert recorded_outcome(record.discarded()) is HandoverOutcome.DECLINED
