@@ -117,7 +117,7 @@ def decode_delta(
     base = ffi.new("struct ck_delta_base *")
     base.image, base.populated = ffi.cast("uint8_t *", image[0]), handle_of(image[1], nr_pfns)
     if precopy is not None:
-        base.overlay, base.overlaid = (ffi.cast("uint8_t *", precopy[0]), handle_of(precopy[1], nr_pfns))
+        base.precopy, base.precopied = (ffi.cast("uint8_t *", precopy[0]), handle_of(precopy[1], nr_pfns))
     source, at = ffi.from_buffer("uint8_t[]", body), ffi.new("uint64_t *")
     target = ffi.from_buffer("uint8_t[]", out, require_writable=True)
     code = lib.ck_delta_decode(base, nr_pfns, source, len(source), target, len(target), at)

@@ -119,8 +119,8 @@ static bool apply(struct rest *rest, uint8_t *page)
 
 static const uint8_t *base_page(const struct ck_delta_base *base, uint64_t pfn)
 {
-    if (base->overlay && ck_bit_test(base->overlaid, pfn))
-        return base->overlay + pfn * CK_PAGE_SIZE;
+    if (base->precopy && ck_bit_test(base->precopied, pfn))
+        return base->precopy + pfn * CK_PAGE_SIZE;
     return ck_bit_test(base->populated, pfn) ? base->image + pfn * CK_PAGE_SIZE : NULL;
 }
 

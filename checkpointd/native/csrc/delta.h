@@ -36,13 +36,13 @@ struct ck_delta_result {
 uint64_t ck_delta_encode(struct ck_page_cache *cache, const uint8_t *record, uint32_t every, uint8_t *out,
                          struct ck_delta_result *result);
 
-/* The secondary's pages: pfn p is at byte p * 4096 of the overlay if it is in `overlaid`, else of the image if it is in
+/* The secondary's pages: pfn p is at byte p * 4096 of `precopy` if it is in `precopied`, else of the image if it is in
  * `populated`. */
 struct ck_delta_base {
     const uint8_t *image;
     const struct ck_bitmap *populated;
-    const uint8_t *overlay; /* NULL: there is none */
-    const struct ck_bitmap *overlaid;
+    const uint8_t *precopy; /* NULL: there is none */
+    const struct ck_bitmap *precopied;
 };
 
 /*

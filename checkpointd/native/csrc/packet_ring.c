@@ -129,10 +129,10 @@ void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed)
 
 void ck_packet_ring_release_frames(struct ck_packet_ring_state *state, uint64_t epoch, uint64_t count)
 {
-    uint64_t vouched = pack(epoch, count);
+    uint64_t matched = pack(epoch, count);
 
-    if (vouched <= LOAD(state->numbered))
-        raise_to(&state->vouched, vouched);
+    if (matched <= LOAD(state->numbered))
+        raise_to(&state->matched, matched);
 }
 
 /* The writer loads the epoch first, then `plugged`. A frame that gets the new epoch therefore finds the ring unplugged,
@@ -275,7 +275,7 @@ bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t so
     count_frame(&ring->written, epoch);
     if (epoch) {
         __atomic_store_n(&state->numbered, pack(epoch, ring->written.number), __ATOMIC_RELEASE);
-        /* Last, so that a vouch finds the frame. Only this thread overwrites it, even if it is already popped. */
+        /* Last, so that an output ack finds it. Only this thread overwrites it, even if it is already popped. */
         if (LOAD(ring->mirroring))
             mirror(ring, (struct ck_mirror_record){ CK_MIRROR_OUTPUT, interface, bytes, epoch, ring->written.number },
                    frame->data);
@@ -299,11 +299,11 @@ static uint64_t oldest(const struct ck_packet_ring *ring)
 }
 
 /* Return whether ck_packet_ring_release_frames() has released the oldest frame, which belongs to `epoch`. */
-static bool is_vouched(const struct ck_packet_ring *ring, uint64_t epoch)
+static bool is_matched(const struct ck_packet_ring *ring, uint64_t epoch)
 {
-    uint64_t vouched = LOAD(ring->state->vouched);
+    uint64_t matched = LOAD(ring->state->matched);
 
-    return epoch && vouched >> NUMBER_BITS == epoch && next_number(&ring->popped, epoch) <= (vouched & NUMBER_MAX);
+    return epoch && matched >> NUMBER_BITS == epoch && next_number(&ring->popped, epoch) <= (matched & NUMBER_MAX);
 }
 
 const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *ring)
@@ -312,7 +312,7 @@ const struct ck_frame *ck_packet_ring_peek(struct ck_packet_ring *ring)
         return NULL;
     const struct ck_frame *frame = frame_at(ring, oldest(ring));
 
-    return frame->epoch <= LOAD(ring->state->released) || is_vouched(ring, frame->epoch) ? frame : NULL;
+    return frame->epoch <= LOAD(ring->state->released) || is_matched(ring, frame->epoch) ? frame : NULL;
 }
 
 void ck_packet_ring_pop(struct ck_packet_ring *ring, bool sent)

@@ -25,7 +25,7 @@ struct ck_packet_ring_state {
     uint64_t released;          /* frames of all epochs up to this one may be transmitted */
     /* An epoch and a frame number, packed into one word so that they change together. */
     uint64_t numbered;          /* the newest numbered frame */
-    uint64_t vouched;           /* the frames of this epoch up to this number may be transmitted */
+    uint64_t matched;           /* the frames of this epoch up to this number may be transmitted */
     uint64_t buffered_frames;
     uint64_t buffered_bytes;    /* ring memory in use, including each struct ck_frame */
     uint64_t limit_bytes;

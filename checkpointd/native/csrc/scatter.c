@@ -146,16 +146,16 @@ void ck_drop_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *w
     }
 }
 
-void ck_merge(uint8_t *image, const uint8_t *overlay, const struct ck_bitmap *overlaid, struct ck_bitmap *populated)
+void ck_merge(uint8_t *image, const uint8_t *precopy, const struct ck_bitmap *precopied, struct ck_bitmap *populated)
 {
-    for (uint64_t i = 0; i < ck_bitmap_words(overlaid->nr_bits); i++)
-        for (uint64_t bits = overlaid->words[i]; bits; bits &= bits - 1) {
+    for (uint64_t i = 0; i < ck_bitmap_words(precopied->nr_bits); i++)
+        for (uint64_t bits = precopied->words[i]; bits; bits &= bits - 1) {
             uint64_t at = (i * 64 + (uint64_t)__builtin_ctzll(bits)) * CK_PAGE_SIZE;
 
-            ck_simd->copy_page(image + at, overlay + at);
+            ck_simd->copy_page(image + at, precopy + at);
         }
     ck_simd->copied();
-    ck_bitmap_or(populated, overlaid);
+    ck_bitmap_or(populated, precopied);
 }
 
 int ck_prefault(uint8_t *image, uint64_t length)

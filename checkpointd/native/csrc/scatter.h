@@ -73,8 +73,8 @@ void ck_zero_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *w
 /* Make these pages zero and unpopulated. */
 void ck_drop_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *words, uint64_t count);
 
-/* Copy each page in `overlaid` from the overlay, an image of the same size; mark it populated. */
-void ck_merge(uint8_t *image, const uint8_t *overlay, const struct ck_bitmap *overlaid, struct ck_bitmap *populated);
+/* Copy each page in `precopied` from `precopy`, an image of the same size; mark it populated. */
+void ck_merge(uint8_t *image, const uint8_t *precopy, const struct ck_bitmap *precopied, struct ck_bitmap *populated);
 
 /* Populate this process's page tables for an allocated range of an image, so that writes take no faults. Both arguments
  * are multiples of the page size. 0, or a negative errno (-EINVAL before Linux 5.14). */

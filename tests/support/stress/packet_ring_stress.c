@@ -28,7 +28,7 @@ struct sent {
 static struct ck_packet_ring_state state;
 static struct ck_packet_ring *ring;
 static uint64_t open_epoch = 1, acked, ended;
-static uint64_t vouched;    /* the frames with a lower number may be released */
+static uint64_t matched;    /* the frames with a lower number may be released */
 
 static void *guest(void *argument)
 {
@@ -50,13 +50,13 @@ static void *guest(void *argument)
 }
 
 /* Release the frames up to the mirror's newest record. Every tenth call replaces the mirror. Returns its socket. */
-static int vouch(int mirror, uint64_t call)
+static int ack_output(int mirror, uint64_t call)
 {
     struct { struct ck_mirror_record record; struct sent sent; } message;
     int ends[2];
 
     while (recv(mirror, &message, sizeof message, MSG_DONTWAIT) == sizeof message) {
-        STORE(vouched, message.sent.number + 1);
+        STORE(matched, message.sent.number + 1);
         ck_packet_ring_release_frames(&state, message.record.epoch, message.record.number);
         ck_packet_ring_wake(ring);
     }
@@ -72,7 +72,7 @@ static void *engine(void *argument)
     int mirror = -1;
 
     for (uint64_t i = 0; !LOAD(ended); i++) {
-        mirror = vouch(mirror, i);
+        mirror = ack_output(mirror, i);
         uint64_t closed = ck_packet_ring_close_epoch(&state);
 
         STORE(open_epoch, closed + 1);
@@ -106,7 +106,7 @@ static int network(void)
 
         if (sent->number != number || frame->source != number)
             return wrong("out of order", sent);
-        if (sent->epoch > LOAD(acked) && number >= LOAD(vouched))
+        if (sent->epoch > LOAD(acked) && number >= LOAD(matched))
             return wrong("left early", sent);
         for (uint32_t i = 0; i < frame->bytes - sizeof *sent; i++)
             if (rest[i] != (uint8_t)number)
