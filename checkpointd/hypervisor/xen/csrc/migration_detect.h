@@ -2,7 +2,7 @@
  * Detects during a checkpoint whether libxl is saving or migrating a domain.
  *
  * libxl runs "libxl-save-helper --save-domain STREAM BACK-CHANNEL DOMID ..." from before the guest is suspended until
- * all of its state is sent (see also toolstack/migration_detect.py). Reading all of /proc takes milliseconds, so each
+ * all of its state is sent (see also core/migration_detect.py). Reading all of /proc takes milliseconds, so each
  * scan checks only new processes.
  */
 #ifndef CHECKPOINTD_XEN_MIGRATION_DETECT_H
