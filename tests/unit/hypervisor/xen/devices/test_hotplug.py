@@ -27,7 +27,7 @@ from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script as program
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
-from tests.support.records import failed_over
+from tests.support.records import promoting
 from tests.support.volume_changes import replaced
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -246,7 +246,7 @@ def test_add_for_incoming_domain_requires_failover(dom0: Dom0) -> None:
     dom0.records.update(WEB, lambda old: replace(old, failover=failover))
     with pytest.raises(OwnershipError):
         dom0.add()  # the term is not stored yet
-    dom0.records.update(WEB, lambda old: failed_over(old, 2))
+    dom0.records.update(WEB, lambda old: promoting(old, 2))
     superblock = Superblock(1, DiskState.IN_USE, EpochId(1, 1), {"xvda": 4096}, "0" * 32)
     journal_of(dom0.state_dir, WEB).parent.mkdir()
     journal_of(dom0.state_dir, WEB).write_bytes(superblock.render())
