@@ -410,7 +410,9 @@ class SecondaryService:
                     driver.on_hello_during_exit()
                 return  # the next process answers
             admitted = failed_over or (driver is not None and driver.ram_pages >= info.ram_pages)
-            if problem := self._readiness.problem_without_blocking(info, admitted=admitted):
+            problem = self._readiness.problem_without_blocking(info, admitted=admitted)
+            # The primary of an earlier session may have blocked output. It must unblock that and retry, not exit.
+            if problem and not (problem.code == "insufficient-memory" and record.is_standby and idle):
                 raise AdmissionError(problem)
             # The hypervisor is not queried for a guest that has a session or a replica here.
             here = self._runs_other_domain(uuid, identity_of(info), quiet=retry) if idle or failed_over else False
@@ -428,7 +430,7 @@ class SecondaryService:
             self._server.send(peer, refused, session=hello.session, term=hello.term)
             return
         self._metrics.name(uuid, info.name)
-        driver.on_hello(peer, hello, record, guest_here=here)
+        driver.on_hello(peer, hello, record, guest_here=here, shortage=problem)
 
     # ------------------------------------------------------------ timers and state changes
 

@@ -290,7 +290,9 @@ class GuestDriver:
 
     # ------------------------------------------------------------ messages from the primary
 
-    def on_hello(self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool) -> None:
+    def on_hello(
+        self, peer: Peer, hello: messages.Hello, record: Ownership, *, guest_here: bool, shortage: Problem | None
+    ) -> None:
         self._reporter.name = self._reporter.name or hello.info.name
         if hello.session == self.machine.session.number:
             self._liveness.on_message()
@@ -298,7 +300,7 @@ class GuestDriver:
                 self._send(self._content_request)
         event = self._connections.on_hello(peer, hello, record, guest_here=guest_here)
         stall = self._worker.disks.stall
-        self.handle(replace(event, storage_stall=str(stall)) if stall else event)
+        self.handle(replace(event, storage_stall=str(stall) if stall else None, shortage=shortage))
 
     def on_control(self, peer: Peer, message: messages.Message) -> None:
         """Handle a control message of the current session."""

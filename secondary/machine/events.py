@@ -69,6 +69,7 @@ class HelloReceived(ReplicaEvent):
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
     has_disks: bool = False  # the reply has to wait for SessionOpened
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
+    shortage: Problem | None = None  # this host has no memory for a new replica at present
     arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's
     key: str = ""  # the public key of the engine's host
     # The connection and the message, which the machine only passes on to BeginSession. It has the session's key.

@@ -294,6 +294,8 @@ class SecondaryMachine(MachineState):
                 self.session.epochs = EpochAcceptance.ACCEPTED
             self._reply(ev.SendHelloAck(hello.session, self.session.acked, self.session.replica_epoch))
             self._request_resync()
+        elif hello.shortage and self.is_idle:
+            self._refuse(hello.session, replace(hello.shortage, code="peer-memory-tight"))
         else:
             self._start_session(hello)
 

@@ -89,3 +89,5 @@ def test_resync_on_a_full_host_is_admitted_only_into_the_retained_pages(
 
     until(replies, "the reply to HELLO")
     assert replies() == {reply}
+    codes = {each.code for each in list(resync.got) if isinstance(each, m.Refused)}
+    assert codes <= {"peer-memory-tight"}, "after insufficient-memory the primary would exit, with its output blocked"
