@@ -39,7 +39,7 @@ def test_readiness_protected_with_normal_delay_has_no_problem() -> None:
 def test_readiness_unprotected_reports_state_and_reason() -> None:
     syncing = Problem("full-sync", "Not protected (syncing). A full sync is in progress.")
     assert check(PrimaryState.SYNCING, FULL_SYNC) == syncing
-    assert check(PrimaryState.CONNECTING) == Problem("connecting", "Not protected (connecting).")
+    assert check(PrimaryState.CONNECTING) == Problem("not-protected", "Not protected (connecting).")
 
 
 @pytest.mark.parametrize("state", [PrimaryState.DISCONNECTED, PrimaryState.CONNECTING])
