@@ -273,7 +273,9 @@ class _Member:
             slow = any(type(each).__name__ == "ReadTimeout" for each in causes)
             return _MemberError(UNREACHABLE, f"no reply within {self._timeout:g} s", slow=slow)
         if transport:
-            if self._tls and (detail := self._handshake_failure()):
+            # A member that has just begun to listen would pass the handshake, which takes a whole timeout to show.
+            refused = any(isinstance(each, ConnectionRefusedError) for each in transport)
+            if self._tls and not refused and (detail := self._handshake_failure()):
                 return _MemberError(CERTIFICATE, detail)
             return _MemberError(UNREACHABLE, transport[-1].strerror or "the connection was closed")
         try:

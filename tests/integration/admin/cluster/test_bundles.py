@@ -66,7 +66,8 @@ class Machines:
 
     def request(self, member: str, bundle: str, operation: etcd.Clause) -> etcd.Reply:
         replies = []
-        with EtcdClient([f"https://{self.address(member)}"], self.directory / "out" / bundle) as client:
+        # A starting member may not reply, so a request must time out to be repeated.
+        with EtcdClient([f"https://{self.address(member)}"], self.directory / "out" / bundle, timeout=10) as client:
 
             def attempt() -> bool:
                 with suppress(EtcdError):
@@ -100,7 +101,6 @@ def start_three(machines: Machines) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.expiring("cluster.etcd.TIMEOUT", after=10)  # a starting member may not reply; request() retries
 def test_three_members_start_from_bundles_and_accept_later_host(machines: Machines) -> None:
     cluster_id = start_three(machines)
     assert list(machines.directory.glob("out/*/token")) == []
@@ -112,6 +112,14 @@ def test_three_members_start_from_bundles_and_accept_later_host(machines: Machin
     assert "already set up" in machines.setup("a").stderr
     anonymous = f"--endpoints=https://{machines.address('a')}:2379 --cacert=out/a/ca.crt --command-timeout=1s"
     assert machines.shell("a", f"etcdctl {anonymous} get /key").returncode
+
+
+def test_refused_connection_is_not_followed_by_a_tls_probe(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
+    machines.certificates("a")
+    monkeypatch.setattr(etcd._Member, "_handshake_failure", lambda _: pytest.fail("it may take a whole timeout"))
+    client = EtcdClient([f"https://{machines.address('a')}"], machines.directory / "out/a")
+    with client, pytest.raises(EtcdError, match="Connection refused"):
+        client.transaction((), [etcd.get("/key")], cluster_id=None)
 
 
 @pytest.mark.campaign
