@@ -117,10 +117,10 @@ def is_stopped(pid: int) -> bool:
 def with_environment(assignment: str) -> list[int]:
     """Return the running processes, except this one, whose environment contains `assignment` (NAME=VALUE)."""
     found = []
-    for path in Path("/proc").glob("[0-9]*/environ"):
-        pid = int(path.parent.name)
+    for process in Path("/proc").glob("[0-9]*"):  # a deeper pattern raises ProcessLookupError if a process exits
+        pid = int(process.name)
         with suppress(OSError):  # it has exited, or belongs to another user
-            assignments = path.read_bytes().split(b"\0")
+            assignments = (process / "environ").read_bytes().split(b"\0")
             if os.fsencode(assignment) in assignments and pid != os.getpid() and _stat(pid)[0] != b"Z":
                 found.append(pid)
     return found

@@ -48,12 +48,12 @@ def snapshot() -> ResourceSnapshot:
 
 
 def _children(parent: int) -> Iterator[tuple[int, str]]:
-    for path in Path("/proc").glob("[0-9]*/stat"):
+    for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has exited meanwhile
-            text = path.read_text(errors="replace")
+            text = (process / "stat").read_text(errors="replace")
             head, _, rest = text.rpartition(")")
             if int(rest.split()[1]) == parent:
-                yield int(path.parent.name), head + ")"
+                yield int(process.name), head + ")"
 
 
 @cache
