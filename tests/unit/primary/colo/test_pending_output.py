@@ -24,7 +24,7 @@ def test_output_ack_releases_each_frame_once(frames: WaitingFrames) -> None:
     assert frames.releases == Releases(by_comparison=2, by_checkpoint=0, wait_ns=20 + 10)
 
 
-@pytest.mark.parametrize("output ack", [OutputAck(40, 8, 1), OutputAck(40, 6, 1), OutputAck(40, 7, 3)])
+@pytest.mark.parametrize("output_ack", [OutputAck(40, 8, 1), OutputAck(40, 6, 1), OutputAck(40, 7, 3)])
 def test_output_ack_across_checkpoint_or_for_unseen_frame_raises(frames: WaitingFrames, output_ack: OutputAck) -> None:
     frames.checkpoint(41, 7)
     frames.buffered(8, 1, 30)
