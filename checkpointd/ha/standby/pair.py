@@ -90,7 +90,8 @@ class PairStandbyArbiter:
                 return [a.CancelFence()]  # but not for a supervisor that keeps reporting a stalled guest
             case a.ReplicaDropped(evicted):
                 commands = self._cancel_failover()
-                return [a.ClearFailoverRecord()] if evicted else commands
+                # A promotion without its failover record counts as completed, so only `discard` itself removes that.
+                return [a.ClearFailoverRecord()] if evicted and not standby.record.never_ran else commands
             case a.ReplicaSuspect(fence_begun) if self.step is not FenceStep.FENCING:
                 self.step, self._retry_ns = FenceStep.BLOCKED, 0
                 if fence_begun:

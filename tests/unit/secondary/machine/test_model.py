@@ -302,7 +302,7 @@ class Model(RuleBasedStateMachine):
         self.feed(ev.EvictionRequested("discarded"))
         assert self.process.replica is None
         assert self.process.invalidated
-        assert self.stored.failover is None
+        assert self.stored.failover is None or self.stored.promoted
         self.stored = self.stored.discarded()
         self.process.fenced = self.process.started = False  # the operator has chosen the other host's copy
 

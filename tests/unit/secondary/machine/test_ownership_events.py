@@ -87,3 +87,13 @@ def test_evict_after_the_primary_is_lost_never_starts_the_replica(fence: str) ->
         False,
     )
     assert not of_kind(ev.SendAck, feed(secondary, hello(resume=True), final(2)))
+
+
+def test_evict_after_a_failed_start_leaves_the_failover_record_to_discard() -> None:
+    """If `discard` is interrupted, the next process must not report to the old primary that the guest has started."""
+    secondary = promoting()
+    feed(secondary, ev.StartFailed("xl has failed", 0))
+    steps = feed(secondary, EVICT)
+    assert of_kind(ev.DropReplica, steps)
+    assert not of_kind(ev.ClearFailoverRecord, steps + feed(secondary, EVICT))
+    assert secondary.record.left_cluster().discarded().failover is None
