@@ -16,8 +16,8 @@ The processes do not exchange messages. All state is in RUN_DIR/write-log/UUID, 
     server.json      the server's process and NBD devices, once it serves them
     error            why the last start of a server failed
     supervisor.json  the process of the newest supervisor
-    control.lock     locked while the write log is created or removed, or a server is started. It names a
-                     supervisor that holds it, so that a stopped one can be killed
+    control.lock     locked while the write log is created or removed, or a server is started
+    starting.PID     a supervisor that holds or awaits control.lock, so that a stopped one can be killed
 
 The engine creates the write log. Only a supervisor starts a server, because a fork of the engine would keep the guest's
 memory mapped.
@@ -58,6 +58,7 @@ log = logging.getLogger(__name__)
 _ROOT: Final = "write-log"  # below the run directory
 _DISKS, _MEMORY, _HALF_FULL, _SERVER_LOCK = "disks.json", "memory", "half-full", "server.lock"
 _SERVER, _ERROR, _SUPERVISOR, _CONTROL_LOCK = "server.json", "error", "supervisor.json", "control.lock"
+_STARTING: Final = "starting"
 
 # Bytes of records in the write log. A guest that writes 320 MB/s fills half of them in a tenth of a second.
 RING_BYTES: Final = 64 << 20
@@ -245,7 +246,8 @@ class NbdServer:
         """
         with ExitStack() as lock:
             try:
-                lock.enter_context(self._control_lock(killable=True))
+                lock.enter_context(self._killable())  # first: this process may be stopped at any instruction
+                lock.enter_context(self._control_lock())
                 if not self.configured or self.state() is not ServerState.ABSENT:
                     return
                 if self.record():
@@ -341,29 +343,37 @@ class NbdServer:
         temporary.replace(self.directory / name)
 
     @contextmanager
-    def _control_lock(self, *, killable: bool = False) -> Iterator[None]:
-        """`killable`: a waiter may kill this process if it is stopped while it holds the lock."""
+    def _killable(self) -> Iterator[None]:
+        """Allow a process that waits for a lock to kill this one, if it is stopped during a `with` block."""
+        marker = self.directory / f"{_STARTING}.{os.getpid()}"
+        make_private_directory(self.directory)
+        with suppress(OSError):  # the locks also work on a full file system
+            marker.write_bytes(codec.dumps(proc.identify()))
+        try:
+            yield
+        finally:
+            marker.unlink(missing_ok=True)
+
+    @contextmanager
+    def _control_lock(self) -> Iterator[None]:
         make_private_directory(self.directory)
         with self.open_file(_CONTROL_LOCK, os.O_CREAT) as lock:
             self._lock(lock, _CONTROL_LOCK)
             try:
-                with suppress(OSError):  # the lock also works on a full file system
-                    os.ftruncate(lock, 0)
-                    os.write(lock, codec.dumps(proc.identify()) if killable else b"")
                 yield
             finally:
-                with suppress(OSError):
-                    os.ftruncate(lock, 0)
                 fcntl.flock(lock, fcntl.LOCK_UN)  # a child may not have closed its copy yet
 
     def _lock(self, fd: int, name: str) -> None:
         def attempt() -> bool:
             if _try_lock(fd, fcntl.LOCK_EX):
                 return True
-            with suppress(codec.CodecError):  # the holder is not killable
-                holder = codec.loads(HostIdentity, os.pread(fd, 4096, 0), lenient=True)
-                if proc.is_stopped(holder.pid):
-                    proc.kill(holder)
+            for marker in self.directory.glob(f"{_STARTING}.*"):
+                with suppress(FileNotFoundError, codec.CodecError):  # that supervisor does not hold a lock
+                    supervisor = codec.loads(HostIdentity, marker.read_bytes(), lenient=True)
+                    if proc.is_stopped(supervisor.pid):
+                        proc.kill(supervisor)
+                        marker.unlink()
             return False
 
         if not _retry(attempt, LOCK_TIMEOUT):

@@ -400,6 +400,34 @@ def test_start_that_times_out_on_control_lock_is_reported_to_the_engine(
             client.wait_for_server(TIMEOUT)
 
 
+STOPPING_SUPERVISOR = """
+import fcntl, pathlib, signal, sys
+from checkpointd.devices.block.capture.nbd_server import NbdServer
+run_dir, uuid, moment = sys.argv[1:]
+def flock(fd, operation, real=fcntl.flock):
+    if moment == "after-lock":
+        real(fd, operation)
+    if moment == "after-lock" or operation == fcntl.LOCK_UN:
+        signal.raise_signal(signal.SIGSTOP)
+    real(fd, operation)
+fcntl.flock = flock
+NbdServer(pathlib.Path(run_dir), uuid).start(print)
+"""
+
+
+@pytest.mark.parametrize("moment", ["after-lock", "before-unlock"])
+def test_supervisor_that_is_stopped_at_either_end_of_control_lock_is_killed(tmp_path: Path, moment: str) -> None:
+    server = NbdServer(tmp_path, UUID, Mock(find=lambda _: {}))
+    with subprocess.Popen([sys.executable, "-c", STOPPING_SUPERVISOR, tmp_path, UUID, moment]) as supervisor:
+        try:
+            assert os.WIFSTOPPED(os.waitpid(supervisor.pid, os.WUNTRACED)[1])
+            server.remove()
+            assert supervisor.wait(TIMEOUT) == -signal.SIGKILL
+        finally:
+            supervisor.kill()
+    assert os.listdir(server.directory) == ["control.lock"]
+
+
 @pytest.mark.parametrize("how", ["remove", "SIGTERM"])
 def test_end_of_replication_leaves_no_process_device_or_write_log(host: HostWithDisks, how: str) -> None:
     host.start_engine()
