@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 
-from checkpointd.native.write_log import WriteLog
+from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from tests.support.fakes.disks import records as records  # for the users of this module
 
 
@@ -13,6 +14,7 @@ class ShadowDisk:
 
     def __init__(self, path: Path, size: int) -> None:
         self.path = path
+        self.received: Counter[int] = Counter()  # bytes, by the region in which their write begins
         path.write_bytes(b"\xee" * size)  # not zero, so that writes of zeros must be logged too
 
     def take(self, recorder: WriteLog, closed: int) -> int:
@@ -25,5 +27,6 @@ class ShadowDisk:
                 data = bytes(data) if isinstance(data, int) else data
                 file.seek(offset)
                 written += file.write(data)
+                self.received[offset // REGION_BYTES] += len(data)
         recorder.reclaim(mark)
         return written

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,6 +25,15 @@ def guest(tmp_path: Path) -> Iterator[Guest]:
     guest.end()
 
 
+def sent_outside(busy: int, guest: Guest, resync: Callable[[], object]) -> dict[int, int]:
+    """Run a resync, and return the bytes that it sends by region. The guest writes to the region `busy` meanwhile, so
+    that amount depends on the machine's speed, and is omitted.
+    """
+    guest.shadow.received.clear()
+    resync()
+    return {region: size for region, size in guest.shadow.received.items() if region != busy}
+
+
 def test_disk_under_load_is_synced_and_then_replicated(guest: Guest) -> None:
     with guest.writing():
         assert guest.copy() >= SIZE
@@ -42,7 +51,7 @@ def test_next_engine_resyncs_only_regions_written_in_between(guest: Guest) -> No
         pass
     guest.disks = guest.attach()
     with guest.writing("9"):
-        assert 2 * REGION_BYTES <= guest.copy() <= 4 * REGION_BYTES  # region 9 may be copied, and written again
+        assert sent_outside(9, guest, guest.copy) == {3: REGION_BYTES, 7: REGION_BYTES}
     guest.require_equal()
 
 
@@ -69,7 +78,7 @@ def test_resync_after_unrecorded_writes_sends_only_differences(guest: Guest) -> 
         pass
     guest.disks = guest.attach()
     with guest.writing("9", "sync"):
-        assert 2 * REGION_BYTES <= guest.copy_what_differs() <= 6 * REGION_BYTES
+        assert sent_outside(9, guest, guest.copy_what_differs) == {3: REGION_BYTES, 7: REGION_BYTES}
     guest.require_equal()
 
 
@@ -131,7 +140,7 @@ def test_deleted_write_log_is_reported_to_the_engine(guest: Guest) -> None:
     guest.copy()
     server = guest.host.wait_nbd_pid()
     for path in guest.host.nbd.directory.iterdir():
-        path.unlink()
+        path.unlink(missing_ok=True)
     guest.host.kill(server)
     until(lambda: guest.problems == [WRITE_LOG_DELETED], "a reported problem")
     with pytest.raises(WriteLogOverflowError):
