@@ -7,13 +7,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import ClassVar
 
+from checkpointd.primary.machine.output_delay import MAX_BACKOFF_NS
 from checkpointd.util.domain_info import EndReason
 from tests.support.simulation.event_loop import SECOND, TICK, EventLoop, require
 from tests.support.simulation.host import Domain, Host
 from tests.support.simulation.network import Link, Network
 from tests.support.simulation.oracles import Oracles
 
-SETTLE_TIMEOUT_NS = 120 * SECOND  # four times the longest back-off
+SETTLE_TIMEOUT_NS = 120 * SECOND  # four times the agent's longest back-off
 STABLE = 3.0  # s for which a guest must stay protected; longer than both peer timeouts
 
 
@@ -152,8 +153,12 @@ class World(EventLoop, ABC):
 
     def settle(self, stable: float = STABLE) -> Host:
         """Wait until the guest has been protected and has replied for `stable` seconds. Return its owner."""
-        deadline = self.now + SETTLE_TIMEOUT_NS
+        start, backoff_ns = self.now, 0
         while True:
+            reasons = (host.engine.machine.reason for host in self.hosts if host.engine)
+            if any(reason and reason.code == "output-delay-exceeded" for reason in reasons):
+                backoff_ns = MAX_BACKOFF_NS  # of the next full sync
+            deadline = start + SETTLE_TIMEOUT_NS + backoff_ns
             require(self.now < deadline, "liveness: the guest does not become protected")
             if self.is_protected():
                 events, serving = len(self.history), self.serving(stable)
