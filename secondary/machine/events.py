@@ -9,11 +9,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.standby.arbiter import Alarm as Alarm
-from checkpointd.ha.standby.arbiter import BootPermitted as BootPermitted
 from checkpointd.ha.standby.arbiter import CancelFence as CancelFence
 from checkpointd.ha.standby.arbiter import ClaimRequested as ClaimRequested
 from checkpointd.ha.standby.arbiter import ClearFailoverRecord as ClearFailoverRecord
-from checkpointd.ha.standby.arbiter import DriverCommand, DriverEvent
+from checkpointd.ha.standby.arbiter import DriverCommand, DriverEvent, Sender
 from checkpointd.ha.standby.arbiter import FenceDone as FenceDone
 from checkpointd.ha.standby.arbiter import FencePeer as FencePeer
 from checkpointd.ha.standby.arbiter import ProbeDone as ProbeDone
@@ -228,6 +227,13 @@ class GuestPolled(ReplicaEvent):
 
     running: bool
     now_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class BootPermitted(ReplicaEvent):
+    """A start gate is about to get the reply that there is no replica."""
+
+    sender: Sender
 
 
 @dataclass(frozen=True, slots=True)

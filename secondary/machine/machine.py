@@ -194,8 +194,10 @@ class SecondaryMachine(MachineState):
                 self._on_engine_lost(event)
             case ev.RecordLoaded(record) if arbiter_of(record) is not type(self.arbiter):
                 self._change_arbiter(record)
-            case ev.RecordLoaded() | ev.ProbeDone() | ev.FenceDone() | ev.ClaimRequested() | ev.BootPermitted():
+            case ev.RecordLoaded() | ev.ProbeDone() | ev.FenceDone() | ev.ClaimRequested():
                 self._report(event)
+            case ev.BootPermitted(sender):
+                self._on_boot_permitted(sender)
             case ev.OverrideRequested() if self.can_force:
                 self.override = self.defects
             case ev.RecordStored(write, record) if write == self.writing:
@@ -411,6 +413,11 @@ class SecondaryMachine(MachineState):
         self._enter(SecondaryState.INVALIDATED, reason)
         self._emit(ev.DropReplica(keep_pages, ended))
 
+    def _on_boot_permitted(self, sender: a.Sender) -> None:
+        """Frames of the old domain may still be in flight, and must not complete a replica."""
+        if self.state is SecondaryState.SYNCING and self.arbiter.admits(self.record, sender):
+            self._invalidate(problems.GUEST_RESTARTED)
+
     def _reject_replica(self, reason: Problem) -> None:
         """Invalidate a replica that may be corrupt, and request a resync."""
         self._invalidate(reason)
@@ -622,8 +629,6 @@ class SecondaryMachine(MachineState):
                     self._claim(command)
                 case a.Obey(record):
                     self._obey(record)
-                case a.Invalidate():
-                    self._invalidate(problems.GUEST_RESTARTED)
                 case ev.AdoptRecord() | ev.CancelPromotion():
                     self._write(command)
                 case _:

@@ -103,14 +103,7 @@ class ClaimRequested:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class BootPermitted:
-    """A start gate is about to get the reply that there is no replica."""
-
-    sender: Sender
-
-
-DriverEvent = Tick | ProbeDone | FenceDone | RecordLoaded | ClaimRequested | BootPermitted
+DriverEvent = Tick | ProbeDone | FenceDone | RecordLoaded | ClaimRequested
 
 # ---------------------------------------------------------------- events from the state machine
 
@@ -222,11 +215,6 @@ class Obey:
     record: Ownership
 
 
-@dataclass(frozen=True, slots=True)
-class Invalidate:
-    """The guest is restarting on its owner: drop what has arrived from its old domain."""
-
-
 # ---------------------------------------------------------------- commands that the machine passes on to its driver
 
 
@@ -261,18 +249,7 @@ class Alarm:
 
 
 DriverCommand = ProbePeer | FencePeer | CancelFence | ClearFailoverRecord | Alarm
-Command = (
-    AwaitEngine
-    | DeclareLost
-    | Hold
-    | Resume
-    | Claim
-    | Obey
-    | Invalidate
-    | AdoptRecord
-    | CancelPromotion
-    | DriverCommand
-)
+Command = AwaitEngine | DeclareLost | Hold | Resume | Claim | Obey | AdoptRecord | CancelPromotion | DriverCommand
 
 
 class StandbyArbiter(Protocol):

@@ -48,8 +48,6 @@ class ClusterStandbyArbiter:
             case a.ClaimRequested(term) if state is SecondaryState.PEER_LOST:
                 if term == standby.record.term and not standby.defect:
                     return self._claim(standby)
-            case a.BootPermitted(sender) if state is SecondaryState.SYNCING and self.admits(standby.record, sender):
-                return [a.Invalidate()]  # frames of the old domain may still be in flight
         return []
 
     def advance(self, standby: Standby) -> list[Command]:

@@ -6,14 +6,17 @@ from dataclasses import replace
 from typing import Any
 
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 from tests.support.rigs.secondary_machine import (
     DEAD,
     FENCED,
     NOT_FENCED,
+    POLICY,
     RESTART,
     SECOND,
     UUID,
@@ -318,3 +321,11 @@ def test_storage_stall_ends_session_only_if_it_blocks_and_refuses_next_hello() -
     assert refused(feed(secondary, ev.StorageStalled(1, "hung", journal_full=True))) == ["storage"]
     assert refused(feed(secondary, hello(session=2, storage_stall="hung"))) == ["storage"]
     assert of_kind(ev.SendHelloAck, feed(secondary, hello(session=2)))
+
+
+def test_first_epoch_that_arrives_after_a_permitted_boot_is_not_acked() -> None:
+    """A failover to that epoch would fence the booted guest, and revoke its replies."""
+    machine = SecondaryMachine(POLICY, Ownership(UUID))
+    feed(machine, hello(), timeout())
+    assert state(machine) is SecondaryState.SYNCING
+    assert not of_kind(ev.SendAck, feed(machine, ev.BootPermitted(Sender(ArbiterKind.PAIR, "key", 1)), final(1)))
