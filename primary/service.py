@@ -19,6 +19,7 @@ from checkpointd.daemon import runbook
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import CHECKPOINT_BUFFERS, PrimaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
+from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
@@ -49,6 +50,7 @@ from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
+from checkpointd.util.fitness import NO_EVIDENCE, OK, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.control_client import ControlLink
@@ -129,6 +131,7 @@ class PrimaryService:
             e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | BaseException
         ] = queue.SimpleQueue()
         info, disks = domain.info, domain.disks
+        self._fitness = FitnessMonitor(storage=lambda: OK, state_directory=lambda: OK, client_network=lambda: OK)
         self._control = ControlLink(
             links.context,
             links.endpoint,
@@ -138,6 +141,7 @@ class PrimaryService:
             on_error=lambda error: metrics.alarm(),  # the link logs the error and continues
             on_fatal=self._events.put,
             on_rtt=metrics.heartbeat_rtt,
+            fitness=self._fitness.read,
             clock=clock,
         )
         self._comparer: RegionComparer | None = None
@@ -293,11 +297,19 @@ class PrimaryService:
             self._stats.add_to(status),
             unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
             standby_ready=ack is not None and ack.ready,
+            fitness=self._fitness.read(),
+            peer_fitness=self._peer_fitness(),
             sent_bytes=self._sender.sent_bytes,
             staged_bytes=self._sender.staged_bytes,
             secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
             colo=colo and replace(colo, vm_lost_ns=aged(colo.vm_lost_ns, age_ns)),
         )
+
+    def _peer_fitness(self) -> Fitness:
+        """Return the fitness in the secondary's reply to a recent heartbeat. Thread-safe."""
+        ack, options = self._peer.heartbeat_ack, self._options
+        max_age_ns = options.peer_timeout + options.heartbeat + 2 * self._control.round_trip_ns
+        return ack.fitness if ack and self._clock() - ack.sent_ns <= max_age_ns else NO_EVIDENCE
 
     def unpublished_problem(self) -> Problem | None:
         """See StatusSource."""
@@ -456,6 +468,7 @@ class PrimaryService:
             return
         if translated := self._on_message(event) if isinstance(event, SessionMessage) else event:
             self.handle(translated)
+        self._update_fitness()
         ended = self._domain.ended() if self._exit_status is None else None
         if ended is not None:
             self.handle(e.GuestEnded(ended))
@@ -662,6 +675,12 @@ class PrimaryService:
             self._stats.disks(self._checkpointer.to_copy)
             self._read_output()
             self._check_storage()
+
+    def _update_fitness(self) -> None:
+        own, peer = self._fitness.read(), self._peer_fitness()
+        if (own, peer) != (self._machine.fitness, self._machine.peer_fitness):
+            self._fitness.report(own, self._domain.info.name, lambda problem: self._execute(e.Alarm(problem)))
+            self.handle(e.FitnessChanged(own, peer))
 
     def _check_storage(self) -> None:
         if self._paths:

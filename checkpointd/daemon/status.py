@@ -13,6 +13,7 @@ from typing import Final, Literal, TypeAlias, cast
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
+from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
 
 Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, and why it is in that state
@@ -58,6 +59,8 @@ class GuestStatus:
     interval_ns: int | None = None  # the checkpoint interval; with `--on-demand`, the current maximum
     ram_pages: int | None = None  # the guest's memory, in pages of 4 KiB
     can_force: bool = False  # whether `standalone --force` (primary) or `failover --force` (secondary) would apply
+    fitness: Fitness = NO_EVIDENCE  # whether this host can run the guest
+    peer_fitness: Fitness = NO_EVIDENCE  # the same for the other host; `unknown` without a recent heartbeat
 
     @property
     def name(self) -> str:

@@ -99,7 +99,9 @@ ProblemCode: TypeAlias = (
         "suspend-not-acknowledged", "suspend-incomplete",
     ], "Replication has stalled"]
     | Annotated[Literal["audit-failed", "replica-rejected", "invariant-violated"], "Audit mismatch"]
-    | Annotated[Literal["internal-error", "peer-internal-error", "replica-quarantined", "no-thread"], "Internal error"]
+    | Annotated[Literal[
+        "internal-error", "peer-internal-error", "replica-quarantined", "no-thread", "probe-failed",
+    ], "Internal error"]
     | Annotated[Literal[
         "colo-starting", "colo-not-protected", "colo-switchover", "colo-diverges", "colo-slow", "secondary-vm-failed",
         "colo-mirror-failed", "colo-no-output",

@@ -13,6 +13,7 @@ import zmq
 
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import WireError
+from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
 from checkpointd.wire import connect_errors
@@ -53,6 +54,7 @@ class ControlLink:
     The callbacks run on that thread. `deliver` receives each message of this session, and must not block. `on_error`
     receives the first malformed message of each connection, which is dropped. `on_fatal` receives any other error; the
     thread has then ended, and the daemon must exit. `on_rtt` receives the round trip of each heartbeat, in ns.
+    `fitness` is called for each heartbeat, so that its value is current even while the epoch loop is blocked.
     """
 
     def __init__(
@@ -66,6 +68,7 @@ class ControlLink:
         on_error: Callable[[FrameError], None],
         on_fatal: Callable[[BaseException], None],
         on_rtt: Callable[[int], None] | None = None,
+        fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE,
         clock: Callable[[], int] = MONOTONIC,
     ) -> None:
         self._context = context
@@ -77,7 +80,7 @@ class ControlLink:
         self._on_rtt = on_rtt
         self._clock = clock
         self._diagnoser = connect_errors.ConnectDiagnoser(endpoint)
-        self._session = ControlSession(int(heartbeat_s * 1e9))
+        self._session = ControlSession(int(heartbeat_s * 1e9), fitness)
         self._progress = LoopProgress()
         self._queue: deque[tuple[FromPrimary, Hello]] = deque()  # for the thread to send, each with its session
         self._hello: Hello | None = None  # the last one passed to hello(); the thread may not have sent it yet

@@ -162,7 +162,7 @@ def _json(uses: str = "") -> _Shape:
 
 _SHAPES: Final = {
     Kind.HELLO: _json(),
-    Kind.HEARTBEAT: _shape("epoch", low=32, high=32),
+    Kind.HEARTBEAT: _shape("epoch", low=32, high=CONTROL_PAYLOAD_MAX),
     Kind.QUERY: _shape("epoch part"),
     Kind.INVALIDATE: _json("flags"),
     Kind.END: _json("flags"),
@@ -174,7 +174,7 @@ _SHAPES: Final = {
     Kind.CONTENT_REPLY: _json(),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
-    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=160),  # 8 bytes more for each of up to 16 disks
+    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=CONTROL_PAYLOAD_MAX),
     Kind.ACK: _shape("epoch part flags"),
     Kind.MISSING: _json("epoch part"),
     Kind.COMMITTED: _shape("epoch", low=16, high=16),

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
+from functools import lru_cache
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from checkpointd.devices.block.tracking import baseline
@@ -40,6 +41,7 @@ from checkpointd.util.domain_info import (
     Identifier,
     Uuid,
 )
+from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Evidence, Fitness, Resource
 from checkpointd.util.problem import Problem
 from checkpointd.wire import versions
 from checkpointd.wire.frames import (
@@ -196,6 +198,7 @@ class Heartbeat:
     progress: int  # increases with every step of the epoch loop
     phase: int  # the state of the epoch loop, for display
     round_trip_us: int = 0  # the shortest round trip measured on this connection; 0: not known yet
+    fitness: Fitness = NO_EVIDENCE  # of the primary's host
 
 
 @dataclass(frozen=True, slots=True)
@@ -365,6 +368,7 @@ class HeartbeatAck:
     stalled: bool = False  # I/O to the secondary's volumes or journal hangs
     capacities: tuple[int, ...] = ()  # bytes of each volume, in the order of DomainInfo.disks; empty: they are closed
     ready: bool = False  # the secondary could fail over now; only for the primary's status
+    fitness: Fitness = NO_EVIDENCE  # of the secondary's host
 
 
 @dataclass(frozen=True, slots=True)
@@ -624,7 +628,7 @@ _HEADER_FIELDS: Final = {
 _FLAG_FIELDS: Final = {Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
 
 _HEARTBEAT: Final = struct.Struct("<QQQII")
-_HEARTBEAT_ACK: Final = struct.Struct("<QQQII")
+_HEARTBEAT_ACK: Final = struct.Struct("<QQQHHI")
 _COMMITTED: Final = struct.Struct("<QII")
 _REGIONS_REQUEST: Final = struct.Struct("<QIIQ")
 _NUMBER: Final = struct.Struct("<Q")
@@ -655,10 +659,10 @@ def encode(message: Message, *, session: int, term: int, version: int | None = N
 def _encode_payload(kind: Kind, message: Message, version: int) -> bytes:
     match message:
         case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us):
-            return _HEARTBEAT.pack(count, sent_ns, progress, phase, round_trip_us)
+            return _HEARTBEAT.pack(count, sent_ns, progress, phase, round_trip_us) + _encode_fitness(message.fitness)
         case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities, ready):
-            fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled, ready)
-            return fixed + b"".join(map(_NUMBER.pack, capacities))
+            fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled, ready, len(capacities))
+            return fixed + b"".join(map(_NUMBER.pack, capacities)) + _encode_fitness(message.fitness)
         case Committed(_, commit_ns, audited):
             return _COMMITTED.pack(commit_ns, audited, 0)
         case RegionsRequest(number, disk, first, count):
@@ -682,17 +686,20 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
     kind = header.kind
     match kind:
         case Kind.HEARTBEAT:
-            count, sent_ns, progress, phase, round_trip_us = _HEARTBEAT.unpack(payload)
-            return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us)
+            count, sent_ns, progress, phase, round_trip_us = _HEARTBEAT.unpack_from(payload)
+            fitness = _decode_fitness(bytes(payload[_HEARTBEAT.size :]))
+            return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us, fitness)
         case Kind.HEARTBEAT_ACK:
-            count, sent_ns, synced_epoch, stalled, ready = _HEARTBEAT_ACK.unpack_from(payload)
-            if len(payload) % _NUMBER.size or stalled > 1 or ready > 1:
-                raise FrameError("payload", "has a partial capacity, or an unknown storage state or readiness")
+            count, sent_ns, synced_epoch, stalled, ready, disks = _HEARTBEAT_ACK.unpack_from(payload)
+            end = _HEARTBEAT_ACK.size + disks * _NUMBER.size
+            if disks > DISKS_MAX or end > len(payload) or stalled > 1 or ready > 1:
+                raise FrameError("payload", "has a wrong number of disks, or an unknown storage state or readiness")
             if header.epoch and not header.flags:
                 raise FrameError("epoch", "is not 0, but the flag is clear")
-            sizes = tuple(size for (size,) in _NUMBER.iter_unpack(payload[_HEARTBEAT_ACK.size :]))
+            sizes = tuple(size for (size,) in _NUMBER.iter_unpack(payload[_HEARTBEAT_ACK.size : end]))
+            fitness = _decode_fitness(bytes(payload[end:]))
             committed = header.epoch if header.flags else None
-            return HeartbeatAck(count, sent_ns, committed, synced_epoch, bool(stalled), sizes, bool(ready))
+            return HeartbeatAck(count, sent_ns, committed, synced_epoch, bool(stalled), sizes, bool(ready), fitness)
         case Kind.COMMITTED:
             commit_ns, audited, reserved = _COMMITTED.unpack(payload)
             if reserved:
@@ -712,6 +719,40 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
         return _decode_json(header, payload)
     except CodecError as error:
         raise FrameError(error.within(kind.name).path, error.problem) from None
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class _WireEvidence:
+    failed: bool  # otherwise unknown
+    problem: _Problem | None
+
+
+# The resources that are not ok.
+_WireFitness: TypeAlias = Mapping[
+    Resource, Annotated[_WireEvidence, Require(lambda each: each.problem or not each.failed, "is null", "problem")]
+]
+
+
+@lru_cache  # nearly every heartbeat repeats the last value
+def _encode_fitness(fitness: Fitness) -> bytes:
+    resources = fitness.by_resource().items()
+    return codec.dumps(
+        {name: _WireEvidence(it.failed, it.problem) for name, it in resources if not it.ok}, _WireFitness
+    )
+
+
+@lru_cache
+def _decode_fitness(text: bytes) -> Fitness:
+    try:
+        listed = codec.decode(_WireFitness, codec.parse(text, max_objects=OBJECTS_MAX, floats=False))
+    except CodecError as error:
+        raise FrameError(error.within("fitness").path, error.problem) from None
+    found = {
+        name: Evidence(Condition.FAILED if each.failed else Condition.UNKNOWN, each.problem)
+        for name, each in listed.items()
+    }
+    return Fitness(*(found.get(name, OK) for name in Resource))
 
 
 def _decode_json(header: Header, payload: BytesLike) -> Message:

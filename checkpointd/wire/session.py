@@ -6,10 +6,11 @@ control_client.py drives it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.wire import versions
 from checkpointd.wire.frames import U32_MAX, BytesLike, Channel, Kind, unpack_message
 from checkpointd.wire.messages import Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused, decode_payload
@@ -43,7 +44,9 @@ class ControlSession:
     Times are in ns, all by the same monotonic clock.
     """
 
-    def __init__(self, heartbeat_ns: int) -> None:
+    def __init__(self, heartbeat_ns: int, fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE) -> None:
+        """`fitness` returns what the next heartbeat reports."""
+        self._fitness = fitness
         self._heartbeat_ns = heartbeat_ns
         self._hello: Hello | None = None
         self._hello_at: int | None = None  # when HELLO is due; None: it is answered
@@ -120,7 +123,9 @@ class ControlSession:
             return replace(self._hello, resume=self._accepted)
         if now >= self._heartbeat_at:
             round_trip_us = min(self.round_trip_ns // 1000, U32_MAX)
-            return Heartbeat(self._count + 1, now, progress.epoch, progress.count, progress.phase, round_trip_us)
+            return Heartbeat(
+                self._count + 1, now, progress.epoch, progress.count, progress.phase, round_trip_us, self._fitness()
+            )
         return None
 
     def sent(self, message: Hello | Heartbeat, now: int) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.errors import ProtectionLostError
+from checkpointd.util.fitness import Fitness
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -35,6 +36,14 @@ class Tick(PrimaryEvent):
     waiting_ns: int = 0  # age of the oldest buffered packet; 0: none is buffered
     lost_ns: int | None = None  # when the connection of the last message ended; None: it is open
     round_trip_ns: int = 0  # of the control link
+
+
+@dataclass(frozen=True, slots=True)
+class FitnessChanged(PrimaryEvent):
+    """The evidence about either host has changed, or has become too old."""
+
+    own: Fitness
+    peer: Fitness
 
 
 @dataclass(frozen=True, slots=True)

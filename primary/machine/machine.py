@@ -60,6 +60,7 @@ from checkpointd.util.errors import (
     SplitBrainError,
     UnsupportedGuestError,
 )
+from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -134,6 +135,7 @@ class PrimaryMachine:
         self.output = OutputCommit(buffering=buffering, replicated=replicated)
         self.peer_up = False  # the secondary has accepted the session, and has not timed out since
         self.peer_lost = False  # the secondary has timed out, or accepts no session
+        self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
         self._term = term
@@ -206,6 +208,8 @@ class PrimaryMachine:
         self._now, self._out = now, []
         if isinstance(event, e.DetachRequested):
             self._exit(ExitStatus(0, problems.DETACHED, detached=True))
+        elif isinstance(event, e.FitnessChanged):
+            self.fitness, self.peer_fitness = event.own, event.peer
         elif isinstance(event, e.PeerFenced | e.FenceFailed):
             self._on_fence_done(event)
         elif self._handover is None:

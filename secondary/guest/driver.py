@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.crash_report import EventTrace
+from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import aged
@@ -62,6 +63,7 @@ from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.fitness import OK
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
@@ -121,6 +123,7 @@ class GuestDriver:
         )
         self._switchover = SwitchoverResponder(self.machine, host.server)
         self._colo = SecondaryVmDriver(uuid, host, guests, self.machine, worker, jobs, self._connections, metrics)
+        self._fitness = FitnessMonitor(storage=lambda: OK, state_directory=lambda: OK, client_network=lambda: OK)
         self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall: Problem | None = None  # of the storage, at the last tick
         self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
@@ -266,6 +269,8 @@ class GuestDriver:
             last_heartbeat_age_ns=aged(status.last_heartbeat_age_ns, age_ns),
             secondary_vm=vm and replace(vm, lost_ns=aged(vm.lost_ns, age_ns)),
             unverified=tuple(self._worker.unverified(hello.info)) if hello and status.state in REPLICATING else (),
+            fitness=self._fitness.read(),
+            peer_fitness=self._liveness.peer_fitness,
             replica_bytes=self._worker.nbytes,
             disks=self._worker.disks.status(),
             warm=self._worker.warm(),
@@ -378,7 +383,7 @@ class GuestDriver:
         self._liveness.on_heartbeat(heartbeat, f"{self.label} at {self._reporter.address}")
         if not (self.machine.has_claimed or self.state in PROMOTED):
             disks = self._worker.disks
-            facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready)
+            facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready, self._fitness.read())
             self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *facts))
 
     def _send_digests(self, peer: Peer) -> None:
@@ -412,6 +417,7 @@ class GuestDriver:
         self._receiver.tick()
         self._handle(self._colo.tick())
         self._tick_disks(now_ns)
+        self._tick_fitness()
         if self._digests:
             self._digests.tick()
         checking = self.state in REPLICATING and self._monitor.check_if_due(self._hello.info, now_ns)
@@ -451,6 +457,12 @@ class GuestDriver:
         before, self._stall = self._stall, self._monitor.storage_stall()
         if self._stall and not before:
             self._raise_alarm(self._stall)
+
+    def _tick_fitness(self) -> None:
+        own, peer = self._fitness.read(), self._liveness.peer_fitness
+        if (own, peer) != (self.machine.fitness, self.machine.peer_fitness):
+            self._fitness.report(own, self.label, self._raise_alarm)
+            self._handle(ev.FitnessChanged(own, peer))
 
     def _drop_partial_copy(self) -> None:
         """Free the pages of an abandoned full sync for other guests."""

@@ -10,6 +10,7 @@ from fractions import Fraction
 from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.util.domain_info import HostIdentity, is_on
+from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.wire.messages import Heartbeat
 
 log = logging.getLogger(__name__)
@@ -39,11 +40,13 @@ class PeerLiveness:
         self._clock = clock
         self._find_neighbours = neighbours
         self._host: HostIdentity | None = None  # of the session's guest
+        self._fitness = NO_EVIDENCE, 0  # in the last heartbeat, and when that arrived
 
     def start_session(self, host: HostIdentity) -> None:
         """Track a new primary whose guest runs on `host`."""
         timeouts, now_ns = self._timeouts, self._clock()
         self._host = host
+        self._fitness = NO_EVIDENCE, 0
         self.detector = FailureDetector(timeouts.peer_ns, timeouts.stuck_ns, timeouts.tick_ns, now_ns)
 
     def on_message(self) -> None:
@@ -55,6 +58,7 @@ class PeerLiveness:
         detector = self.detector
         if detector is None:
             return
+        self._fitness = heartbeat.fitness, self._clock()
         detector.on_heartbeat(heartbeat.count, heartbeat.sent_ns)
         if detector.extend_for_round_trip(heartbeat.round_trip_us * 1000):
             log.warning(
@@ -65,6 +69,12 @@ class PeerLiveness:
                 detector.timeout_ns / 1e9,
             )
         detector.on_progress(heartbeat.progress, heartbeat.phase, self._clock())
+
+    @property
+    def peer_fitness(self) -> Fitness:
+        """The fitness in a recent heartbeat. Thread-safe."""
+        detector, (fitness, received_ns) = self.detector, self._fitness
+        return fitness if detector and self._clock() - received_ns <= detector.timeout_ns else NO_EVIDENCE
 
     @property
     def ignored(self) -> bool:

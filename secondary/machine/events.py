@@ -28,6 +28,7 @@ from checkpointd.ha.standby.record_writes import RecordWrite as RecordWrite
 from checkpointd.ha.standby.record_writes import StoreClaim as StoreClaim
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.fitness import Fitness
 from checkpointd.util.problem import Problem, ProblemCode
 
 if TYPE_CHECKING:
@@ -254,6 +255,14 @@ class ExitRequested(ReplicaEvent):
 
     now_ns: int
     may_request: bool  # False while the primary's host may still be fenced for another guest
+
+
+@dataclass(frozen=True, slots=True)
+class FitnessChanged(ReplicaEvent):
+    """The evidence about either host has changed, or has become too old."""
+
+    own: Fitness
+    peer: Fitness
 
 
 @dataclass(frozen=True, slots=True)

@@ -215,6 +215,8 @@ class SecondaryMachine(MachineState):
                 self._on_eviction(problems.evicted(why))
             case ev.ExitRequested():
                 self._on_exit_requested(event)
+            case ev.FitnessChanged(own, peer):
+                self.fitness, self.peer_fitness = own, peer
             case ev.HelloDuringExit():
                 self.exit.primary_reconnected = True
 

@@ -13,6 +13,7 @@ from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.record_writes import RecordWrite
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
+from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -109,6 +110,7 @@ class MachineState:
         self.next_epoch = record.next_epoch  # the first unused epoch number
         self.session = SessionState()
         self.peer = PeerState()
+        self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
         self.exit = ExitProgress()
         self.record = record  # the last one that was stored or obeyed
         self.arbiter = arbiter_of(record)(policy)

@@ -46,6 +46,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.devices.block.io_stall.LIMIT": _DAY_NS // 10**9,
     "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
+    "checkpointd.daemon.fitness_monitor.DEADLINE_NS": _DAY_NS,
     "checkpointd.daemon.status_snapshot.OVERDUE_NS": _DAY_NS,
     "checkpointd.hypervisor.xen.recovery.cleanup.LATE_SUSPEND": ON_REQUEST_NS // 10**9,
     "checkpointd.hypervisor.xen.recovery.machine.END_TIMEOUT": ON_REQUEST_NS // 10**9,

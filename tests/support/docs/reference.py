@@ -22,6 +22,7 @@ from checkpointd.daemon.metrics import Metrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
+from checkpointd.util.fitness import Evidence, Fitness
 from checkpointd.util.problem import Problem
 from tests.support.docs.command_line import arguments_of, commands, full_parser
 
@@ -87,6 +88,8 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "`colo` on the primary": (status.ColoStatus,),
     "`disks` on the primary": (status.PrimaryDiskStatus,),
     "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),
+    "`fitness` and `peer_fitness`": (Fitness,),
+    "Each resource in `fitness` and `peer_fitness`": (Evidence,),
     "Guest on its secondary": (status.ReplicaStatus,),
     "`disks` on the secondary": (status.ReplicaDiskStatus,),
     "`warm`": (status.WarmDomainStatus,),

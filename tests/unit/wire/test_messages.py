@@ -19,6 +19,7 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport, Rea
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.check_result import ok, refused
 from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX
+from checkpointd.util.fitness import FIT, OK, UNKNOWN, Evidence, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
 from checkpointd.wire.messages import (
@@ -110,8 +111,10 @@ def pairs(numbers: list[int]) -> tuple[tuple[int, int], ...]:
     return tuple((4 * n, 4 * n + 2) for n in ordered)
 
 
+evidence = st.sampled_from([OK, UNKNOWN, Evidence.of(Problem("storage-stalled", "It hangs.", "Check it."))])
+fitnesses = st.builds(Fitness, evidence, evidence, evidence)
 messages = st.one_of(
-    st.builds(Heartbeat, u64, u64, i63, u64, u32, u32),
+    st.builds(Heartbeat, u64, u64, i63, u64, u32, u32, fitnesses),
     st.builds(Query, i63, u32),
     st.builds(Invalidate, text),
     st.builds(End, st.sampled_from(EndReason), st.booleans()),
@@ -134,7 +137,7 @@ messages = st.one_of(
         ),
     ),
     st.builds(Refused, st.just(SESSION), st.just(TERM), st.sampled_from(["term", "memory"]), text),
-    st.builds(HeartbeatAck, u64, u64, st.none() | i63, u64, st.booleans(), ready=st.booleans()),
+    st.builds(HeartbeatAck, u64, u64, st.none() | i63, u64, st.booleans(), ready=st.booleans(), fitness=fitnesses),
     st.builds(Ack, i63, u32, st.booleans()),
     st.builds(Missing, i63, u32, st.lists(st.integers(0, 2**29), max_size=20, unique=True).map(pairs)),
     st.builds(Committed, i63, u64, u32),
@@ -225,10 +228,10 @@ def test_strategy_covers_every_message_class() -> None:
 
 
 def test_binary_payloads_match_specification() -> None:
-    _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5), session=1, term=0)
-    assert beat.hex() == "0100000000000000020000000000000003000000000000000400000005000000"
-    _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,), True), session=1, term=0)
-    assert echo.hex() == "01000000000000000200000000000000040000000000000001000000010000000500000000000000"
+    _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5, FIT), session=1, term=0)
+    assert beat.hex() == "01000000000000000200000000000000030000000000000004000000050000007b7d"
+    _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,), True, FIT), session=1, term=0)
+    assert echo.hex() == "010000000000000002000000000000000400000000000000010001000100000005000000000000007b7d"
     _, committed = encode(Committed(9, 5, 6), session=1, term=0)
     assert committed.hex() == "05000000000000000600000000000000"
 

@@ -1,0 +1,107 @@
+"""Gathers a host's fitness for one guest, without ever blocking the caller (docs/design/fitness.md)."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from checkpointd.util.fitness import UNKNOWN, Condition, Evidence, Fitness, Resource
+from checkpointd.util.problem import Problem
+
+log = logging.getLogger(__name__)
+
+EvidenceSource: TypeAlias = Callable[[], Evidence]  # thread-safe and non-blocking, such as Probe.evidence
+
+# ns; a test that takes longer has hung. A busy disk completes a flush within seconds.
+DEADLINE_NS: Final = 15_000_000_000
+# A test has hung only if this many readings, spread over the deadline, have found it running. So the time in which the
+# whole process was stopped is not attributed to the resource.
+READINGS: Final = 10
+
+
+class Probe:
+    """Repeats a blocking test on its own thread, and keeps the last result. Thread-safe."""
+
+    def __init__(
+        self, name: str, test: Callable[[], Evidence], clock: Callable[[], int], *, interval: float, hung: Evidence
+    ) -> None:
+        """`name`: of the thread. `interval`: seconds between two tests. `hung`: the result after DEADLINE_NS."""
+        self._test = test
+        self._clock = clock
+        self._interval = interval
+        self._hung = hung
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._lock = threading.Lock()  # for the fields below
+        self._result = UNKNOWN
+        self._result_ns = self._read_ns = clock()
+        self._running_ns: int | None = None  # for how long readings have found the test running; None: none runs
+
+    def start(self) -> None:
+        """Start the first test. Raises RuntimeError if there is no thread for it."""
+        self._thread.start()
+
+    def close(self) -> None:
+        """Start no further test. This does not wait for one that is running, because it may hang."""
+        self._closed.set()
+
+    def evidence(self) -> Evidence:
+        """Return the last result if it is recent. Call this at least once a second."""
+        with self._lock:
+            now_ns = self._clock()
+            if self._running_ns is not None:
+                self._running_ns += min(now_ns - self._read_ns, DEADLINE_NS // READINGS)
+                self._read_ns = now_ns
+                if self._running_ns >= DEADLINE_NS:
+                    return self._hung
+            return self._result if now_ns - self._result_ns <= self._interval * 1e9 + DEADLINE_NS else UNKNOWN
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            with self._lock:
+                self._running_ns, self._read_ns = 0, self._clock()
+            result = self._test_once()
+            with self._lock:
+                # A resource that completes each test too late must not count as ok between the deadlines.
+                late = self._running_ns >= DEADLINE_NS
+                self._result, self._result_ns, self._running_ns = self._hung if late else result, self._clock(), None
+            self._closed.wait(self._interval)
+
+    def _test_once(self) -> Evidence:
+        try:
+            return self._test()
+        except Exception as error:  # a bug in a test, or a shortage of descriptors, must not move a guest
+            problem = Problem(
+                "probe-failed",
+                f"The probe {self._thread.name} could not run: {error!r}.",
+                "If this persists, report it as a bug, with the output of `checkpointd diagnose`.",
+            )
+            if problem != self._result.problem:
+                log.exception("%s", problem)
+            return Evidence(Condition.UNKNOWN, problem)
+
+
+class FitnessMonitor:
+    """Combines one source for each resource, and detects their failures and recoveries."""
+
+    def __init__(
+        self, *, storage: EvidenceSource, state_directory: EvidenceSource, client_network: EvidenceSource
+    ) -> None:
+        self._sources = storage, state_directory, client_network
+        self._failed: set[Resource] = set()  # reported, and not ok since
+
+    def read(self) -> Fitness:
+        """Return the fitness as of now. Thread-safe and non-blocking."""
+        return Fitness(*(source() for source in self._sources))
+
+    def report(self, fitness: Fitness, guest: str, alarm: Callable[[Problem], object]) -> None:
+        """Raise one alarm for each resource that has newly failed, and log each recovery. Event loop only."""
+        for resource, evidence in fitness.by_resource().items():
+            if evidence.failed and evidence.problem and resource not in self._failed:
+                self._failed.add(resource)
+                alarm(evidence.problem)
+            elif evidence.ok and resource in self._failed:
+                self._failed.remove(resource)
+                log.info("%s: The %s of this host works again.", guest, resource.replace("-", " "))

@@ -1,0 +1,91 @@
+"""Recent evidence that a host can run one guest (docs/design/fitness.md). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from checkpointd.util.codec import serializable
+from checkpointd.util.problem import Problem
+
+
+class Resource(StrEnum):
+    """What a host needs to run a guest, in the order of the fields of Fitness."""
+
+    STORAGE = "storage"
+    STATE_DIRECTORY = "state-directory"
+    CLIENT_NETWORK = "client-network"
+
+
+class Condition(StrEnum):
+    """From the worst to the best."""
+
+    FAILED = "failed"
+    UNKNOWN = "unknown"  # never counts as healthy, and never moves a guest
+    OK = "ok"
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """What is known about one resource."""
+
+    condition: Condition = Condition.UNKNOWN  # `ok`, `failed`, or `unknown` without a recent result
+    problem: Problem | None = None  # why it has failed, or why it cannot be tested
+
+    @classmethod
+    def of(cls, problem: Problem | None) -> Evidence:
+        """Return the result of a completed test that has found this problem, or none."""
+        return cls(Condition.FAILED, problem) if problem else OK
+
+    @classmethod
+    def worst(cls, results: Iterable[Evidence]) -> Evidence:
+        """Return the evidence about a resource that needs all of these parts. One without parts is ok."""
+        return min(results, key=lambda each: _RANKS[each.condition], default=OK)
+
+    @property
+    def ok(self) -> bool:
+        return self.condition is Condition.OK
+
+    @property
+    def failed(self) -> bool:
+        return self.condition is Condition.FAILED
+
+
+_RANKS: Final = {condition: rank for rank, condition in enumerate(Condition)}
+OK: Final = Evidence(Condition.OK)
+UNKNOWN: Final = Evidence()
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class Fitness:
+    """One host with respect to one guest. It can be neither `ok` nor have a `failure`: then evidence is missing."""
+
+    storage: Evidence = UNKNOWN  # the guest's volumes
+    state_directory: Evidence = UNKNOWN  # the directories with its ownership record and journal
+    client_network: Evidence = UNKNOWN  # the path between the guest and its clients
+
+    def by_resource(self) -> dict[Resource, Evidence]:
+        return dict(zip(Resource, (self.storage, self.state_directory, self.client_network), strict=True))
+
+    @property
+    def ok(self) -> bool:
+        """Whether there is positive evidence about every resource."""
+        return self.storage.ok and self.state_directory.ok and self.client_network.ok
+
+    @property
+    def failure(self) -> Problem | None:
+        """The problem of the first resource that has failed."""
+        return next((each.problem for each in self.by_resource().values() if each.failed), None)
+
+    @property
+    def unknown(self) -> tuple[Resource, ...]:
+        """The resources without evidence."""
+        return tuple(name for name, each in self.by_resource().items() if each.condition is Condition.UNKNOWN)
+
+
+FIT: Final = Fitness(OK, OK, OK)
+NO_EVIDENCE: Final = Fitness()
