@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment, Guest, GuestProcess
-from tests.support.chaos.operators.machines import Machine, parse_in_box
+from tests.support.chaos.operators.machines import GATEWAY, Machine, parse_in_box
 from tests.support.processes import until
 from tests.support.rigs.bmc import Bmc
 from tests.support.rigs.fork_server import forking
@@ -47,7 +47,7 @@ class PartitionedPair(Deployment):
         self._served = dict.fromkeys(HOSTS, 0)  # requests to power off
         tables = []
         for machine in self.machines:  # the other host reaches the BMC over its link to the clients
-            device = self._bmcs[machine.name].device(machine.link, ip=f"10.78.{self.other(machine).number}.1")
+            device = self._bmcs[machine.name].device(machine.link, ip=GATEWAY)
             tables.append(
                 f'[[fence]]\nhost = "{device.host}"\nagent = "{device.agent}"\noptions = "{device.options[0]}"\n'
             )

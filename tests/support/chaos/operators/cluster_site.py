@@ -18,7 +18,6 @@ class ClusterSite(Site):
     def __init__(self, directory: Path, log: Callable[[str], None], mode: str) -> None:
         super().__init__(directory, log, mode)
         run("ip", "addr", "add", f"{ETCD_ADDRESS}/24", "dev", BRIDGE)
-        run("ip", "link", "set", BRIDGE, "address", "02:00:00:00:00:fe")  # otherwise it changes with its ports
         run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
         self._bundles = directory / "tls"
         machines = (f"etcd={ETCD_ADDRESS}", *(f"{host.name}={host.link}" for host in self.machines))

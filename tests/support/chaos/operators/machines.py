@@ -34,11 +34,13 @@ from tests.support.rigs.fork_server import in_namespaces_of
 PROGRAM = Path(sys.executable).with_name("checkpointd")
 # Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.
 BOX = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
+WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")  # kills a command when the thread that has started it ends
 # Sizes, as mount takes them, of a host's state file system and of the one for its guests' volumes. The first holds
 # keys, ownership records, the host's history, and a journal and an undo log for each guest with a disk.
 DISK, VOLUMES = "32m", "256m"
 JOURNAL = "1MiB"  # holds one guest's writes twice over; a full sync is larger
-BRIDGE = "hosts"  # connects only the hosts
+BRIDGE, CLIENT_BRIDGE = "hosts", "clients"  # the switches of the links `link` and `users`
+GATEWAY = "10.78.0.254"  # the address of this process on the clients' network
 # A host's init process. It reaps orphans, and exits when the pipe from its creator is closed.
 BOOT = """
 mount -t tmpfs run /run && mkdir -p /var/lib/checkpointd && mount --bind "$1" /var/lib/checkpointd || exit
@@ -47,7 +49,7 @@ find "$5" -mindepth 2 -maxdepth 2 ! -name '*.disk' ! -name '*.disk.*' -exec rm -
 install -d -m 700 /run/checkpointd /run/checkpointd/embedded && mount --bind "$5" /run/checkpointd/embedded || exit
 mount --bind "$2" /proc/sys/kernel/random/boot_id && echo mounted && read -r _ || exit
 ip link set lo up && ip addr add "$3" dev link && ip link set dev link up || exit
-ip addr add "$4" dev users && ip link set dev users up && echo up && read -r _
+ip addr add "$4" dev users && ip link set dev users up && ip route add default via "$7" && echo up && read -r _
 """
 # A token bucket that no packet fits in, which cuts the link in one direction.
 DROP_ALL = "rate 8bit burst 1 latency 1ms"
@@ -62,7 +64,7 @@ def parse_in_box(parser: argparse.ArgumentParser) -> argparse.Namespace:
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if not options.inside:
-        command = [*BOX, sys.executable, *sys.orig_argv[1:], "--inside"]
+        command = [*WITH_PARENT, *BOX, sys.executable, *sys.orig_argv[1:], "--inside"]
         path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
         sys.exit(subprocess.run(command, check=False, env={**os.environ, "PYTHONPATH": path}).returncode)
     return options
@@ -138,7 +140,7 @@ class Machine(Closing):
         self.number = number
         self.directory = directory / name
         self.link = f"10.77.0.{number}"  # its address on the replication link
-        self.client_address = f"10.78.{number}.2"  # its address for the guests' clients
+        self.client_address = f"10.78.0.{number}"  # its address for the guests' clients
         self.boot_id = ""
         self.boots = 0
         self.programs: list[Program] = []
@@ -175,6 +177,7 @@ class Machine(Closing):
                 *BOX,
                 *("bash", "-c", BOOT, "init", str(self.state_dir), str(identity)),
                 *(f"{self.link}/24", f"{self.client_address}/24", str(self.volumes), str(self.directory / "logs")),
+                GATEWAY,
             ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -189,7 +192,9 @@ class Machine(Closing):
             run("ip", "link", "add", interface, "type", "veth", *peer)
             run("ip", "link", "set", interface, "up")
         run("ip", "link", "set", self.interface("link"), "master", BRIDGE)
-        run("ip", "addr", "add", f"10.78.{self.number}.1/24", "dev", self.interface("users"))
+        run("ip", "link", "set", self.interface("users"), "master", CLIENT_BRIDGE)
+        # Without ARP, no request is queued while the host is unreachable.
+        run("ip", "neigh", "replace", self.client_address, "dev", CLIENT_BRIDGE, "lladdr", mac, "nud", "permanent")
         assert self._power.stdin is not None
         self._power.stdin.write(b"\n")
         self._power.stdin.flush()
@@ -366,7 +371,9 @@ class Machine(Closing):
 
 
 def create_bridge() -> None:
-    """Create the bridge that connects all hosts."""
+    """Create the bridges that connect all hosts."""
     run("ip", "link", "set", "lo", "up")
-    run("ip", "link", "add", BRIDGE, "type", "bridge")
-    run("ip", "link", "set", BRIDGE, "up")
+    for bridge in (BRIDGE, CLIENT_BRIDGE):
+        # Without an address of its own, a bridge takes that of a port.
+        run("ip", "link", "add", bridge, "address", "02:00:00:00:00:fe", "up", "type", "bridge")
+    run("ip", "addr", "add", f"{GATEWAY}/24", "dev", CLIENT_BRIDGE)

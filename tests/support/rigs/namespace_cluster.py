@@ -1,0 +1,329 @@
+"""A cluster of hosts in namespaces, whose parts can fail one by one.
+
+    link   10.77.0.N   replication and the agents
+    users  10.78.0.N   the guests' clients (this process) and etcd
+
+It needs private namespaces and a fork server. A test gets both from in_box().
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import json
+import os
+import signal
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ParamSpec
+
+import pytest
+
+from checkpointd.ha.term import TermRecord
+from checkpointd.hypervisor.embedded import inputlog
+from checkpointd.util import codec
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import StateError
+from checkpointd.util.spawn import module_command
+from deploy.demos.etcd import EtcdCluster, Member
+from tests.support import ROOT
+from tests.support.chaos.operators.machines import (
+    BOX,
+    CLIENT_BRIDGE,
+    WITH_PARENT,
+    Machine,
+    Program,
+    create_bridge,
+    run,
+    unsupported_reason,
+)
+from tests.support.oracles.durability import DurabilityClient
+from tests.support.processes import command_line, until
+from tests.support.rigs.faulty_storage import FaultyStorage
+
+HOSTS = ("alpha", "beta", "gamma")
+FIRST_PORT = 47001  # of the guests
+SETTLE_LIMIT = 240.0  # s until all guests are protected; several of the agent's longest timeouts
+STATUS_INTERVAL = 1.0  # s between two `status` commands of a wait
+END = "/campaign/end"  # a key whose change ends the replay of etcd's history
+STATE_SIZE = "512m"  # of a host's state directory; an undo log needs ample free space
+NOWHERE = "02:00:00:00:ff:ff"  # frames to this address are lost without an error
+
+Repair = Callable[[], object]  # ends a fault
+_Arguments = ParamSpec("_Arguments")
+
+
+def in_box(**environment: str) -> Callable[[Callable[_Arguments, None]], Callable[_Arguments, None]]:
+    """Decorate a test, so that another pytest runs it in private namespaces, with these further variables. Its
+    processes, mounts and links end with the test, even if pytest is killed. Fixtures are set up on both sides.
+    """
+
+    def decorate(test: Callable[_Arguments, None]) -> Callable[_Arguments, None]:
+        @functools.wraps(test)
+        def outside(*_: _Arguments.args, **__: _Arguments.kwargs) -> None:
+            if reason := unsupported_reason():
+                pytest.skip(reason)
+            name = os.environ["PYTEST_CURRENT_TEST"].removesuffix(" (call)")
+            directory = tempfile.mkdtemp(prefix="box", dir="/tmp")  # short enough for Unix sockets
+            options = ("-q", "--tb=short", "-m", "", "-p", "no:cacheprovider", f"--basetemp={directory}")
+            inherited = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
+            command = [*WITH_PARENT, *BOX, sys.executable, "-m", "pytest", *options, name]
+            done = subprocess.run(command, cwd=ROOT, env=inherited | environment | {"IN_BOX": "1"}, check=False)
+            assert done.returncode == 0, f"see the captured output, and the hosts' logs in {directory}"
+            run("rm", "-r", directory)
+
+        return test if "IN_BOX" in os.environ else outside
+
+    return decorate
+
+
+class Host(Machine):
+    """A host whose state directory and volumes can fail. Such a fault outlasts a power cut; a pulled cable does not."""
+
+    def __init__(self, name: str, number: int, directory: Path) -> None:
+        super().__init__(name, number, directory, disk=STATE_SIZE)
+        self.state_storage = FaultyStorage(self.state_dir)
+        self.volume_storage = FaultyStorage(self.volumes, "*.disk*")  # the other files there stand for memory
+
+    def cut_power(self) -> None:
+        if self.on:
+            self.signal_all(signal.SIGSTOP)  # so that no process acts on the errors below
+            with self.state_storage.without_power(), self.volume_storage.without_power():
+                super().cut_power()
+
+    def start_agent(self) -> Program:
+        """Start the agent, unless it runs."""
+        return self.running("agent") or self.start("agent", "agent")
+
+    def pull_cable(self, kind: str) -> Repair:
+        """Take the carrier from the link `link` or `users`."""
+        self.plug(kind, up=False)
+        return lambda: self.plug(kind, up=True)
+
+    def freeze(self, command: str) -> Repair:
+        """Stop each process of a command: `agent`, `primary`, `secondary` or `guest`."""
+        pids = [pid for pid, _ in self.pids() if f" {command} " in command_line(pid)]
+        assert pids, f"no {command} runs on {self.name}"
+
+        def send(number: int) -> None:
+            for pid in pids:
+                self.signal(pid, number)
+
+        send(signal.SIGSTOP)
+        return lambda: send(signal.SIGCONT)
+
+    def cluster_status(self) -> dict[str, Any]:
+        """Return the output of `status --json`, or {} if it has printed none."""
+        _, brace, text = self.call("status", "status", "--json")[1].partition("{")
+        return json.JSONDecoder().raw_decode(brace + text)[0] if brace else {}
+
+    def wait_guest(self, name: str, **fields: object) -> dict[str, Any]:
+        """Wait until `status` on this host shows a guest with these fields, and return all its fields."""
+        deadline = time.monotonic() + SETTLE_LIMIT
+        while True:
+            status = self.cluster_status()
+            for guest in status.get("guests", ()):
+                if {"name": name, **fields}.items() <= guest.items():
+                    return dict(guest)
+            assert time.monotonic() < deadline, f"{self.name} does not show {name} with {fields}: {status}"
+            time.sleep(STATUS_INTERVAL)
+
+    def close(self) -> None:
+        self.cut_power()
+        self.state_storage.close()
+        self.volume_storage.close()
+        super().close()
+
+
+@dataclass(frozen=True, slots=True)
+class Guest:
+    name: str
+    uuid: str
+    client: DurabilityClient
+
+    def wait_served(self) -> None:
+        """Wait until a disk write that the client sends from now on is acknowledged."""
+        saved = self.client.checker.saved
+        until(lambda: self.client.checker.saved > saved + 1, f"a disk write of {self.name}", SETTLE_LIMIT)
+
+
+class Cluster(Closing):
+    """The hosts with their agents, and etcd, set up with the commands of the manual."""
+
+    def __init__(
+        self,
+        directory: Path,
+        hosts: int = 2,
+        *,
+        members: int = 1,
+        join: Callable[[Host], Sequence[str]] = lambda host: ("--address", host.link),
+    ) -> None:
+        """`members`: of etcd. `join` returns a host's further options of `cluster join`."""
+        self.guests: list[Guest] = []
+        self._bundles = directory / "tls"
+        self._boots: dict[str, set[float]] = defaultdict(set)  # the Unix times of each guest's boots, by UUID
+        self._cuts: Counter[tuple[str, str]] = Counter()  # by source and destination address
+        with ExitStack() as stack:
+            create_bridge()
+            self.hosts = [stack.enter_context(Host(name, n, directory)) for n, name in enumerate(HOSTS[:hosts], 1)]
+            run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
+            stack.callback(run, "umount", str(directory / "etcd"))
+            self.etcd = stack.enter_context(EtcdCluster(directory / "etcd", self._members(members))).start()
+            for host in self.hosts:
+                host.boot()
+                names = ("--name", host.name, "--certificates", str(self._bundles / host.name))
+                self.run(host, "cluster", "join", "--etcd", self.etcd.endpoints, *names, *join(host), "--no-start")
+                until(host.start_agent().is_ready, f"the agent of {host.name}")
+            self._stack = stack.pop_all()
+
+    def _members(self, count: int) -> list[Member]:
+        """Create the addresses of etcd's members, and all certificates."""
+        addresses = {f"etcd{n}": f"10.78.0.{100 + n}" for n in range(count)}
+        for address in addresses.values():
+            run("ip", "addr", "add", f"{address}/24", "dev", CLIENT_BRIDGE)
+        machines = (*(f"{name}={address}" for name, address in addresses.items()), *HOSTS)
+        run(*module_command("checkpointd.cli.main", "cluster", "certificates", *machines, "--out", str(self._bundles)))
+        return [Member(name, address, (), self._bundles / name, 2379, 2380) for name, address in addresses.items()]
+
+    def add_guest(self, host: Host, *options: str) -> Guest:
+        """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client."""
+        number = len(self.guests)
+        name, port, uuid = f"g{number}", FIRST_PORT + number, f"0000000{number}-0000-4000-8000-000000000000"
+        names = ("--name", name, "--uuid", uuid, "--namespace", host.name, "--listen", f"0.0.0.0:{port}")
+        process = host.start(name, "guest", *names, "--memory", "4MiB", "--disk", "2MiB")
+        until(lambda: " runs: " in process.text(), f"the start of {name}")
+        self.run(host, "protect", name, *options)
+        addresses = {each.name: (each.client_address, port) for each in self.hosts}
+        self.guests.append(Guest(name, uuid, self._stack.enter_context(DurabilityClient(addresses))))
+        return self.guests[-1]
+
+    @staticmethod
+    def run(host: Machine, *arguments: str) -> str:
+        code, text = host.call(arguments[0], *arguments, timeout=SETTLE_LIMIT)
+        assert code == 0, f"{host.name}: checkpointd {' '.join(arguments)}: exit code {code}\n{text}"
+        return text
+
+    def close(self) -> None:
+        self._stack.close()
+
+    # ------------------------------------------------------------ faults
+
+    def power_on(self, host: Host) -> None:
+        """Boot a host that is off, and start its agent."""
+        self._collect_boots(host)
+        host.boot()
+        for source, destination in +self._cuts:
+            if source in (host.link, host.client_address):
+                self._apply_cut(source, destination)
+        host.start_agent()
+
+    def cut(self, *paths: tuple[str, str]) -> Repair:
+        """Drop the packets from each source to its destination: the addresses of hosts or etcd members on one
+        network. Carriers stay. Cuts may overlap.
+        """
+
+        def change(by: int) -> None:
+            for path in paths:
+                self._cuts[path] += by
+                if 0 in (self._cuts[path], self._cuts[path] - by):
+                    self._apply_cut(*path)
+
+        change(1)
+        return lambda: change(-1)
+
+    def cut_etcd(self, host: Host, *, only_replies: bool = False) -> Repair:
+        """Cut a host off from etcd. If only the replies are lost, its compare-and-swaps are still applied."""
+        paths = [(host.client_address, member.address) for member in self.etcd.members]
+        return self.cut(*(path[::-1] if only_replies else path for path in paths))
+
+    def _apply_cut(self, source: str, destination: str) -> None:
+        cut = self._cuts[source, destination] > 0
+        host = next((each for each in self.hosts if source in (each.link, each.client_address)), None)
+        if host is None:
+            run("ip", "rule", "add" if cut else "del", "from", source, "to", destination, "blackhole")
+        elif host.on:
+            entry = (destination, "dev", "link" if source == host.link else "users")
+            words = ("replace", *entry, "lladdr", NOWHERE, "nud", "permanent") if cut else ("del", *entry)
+            run(*host.network_prefix, "ip", "neigh", *words)
+
+    def etcd_alarm(self) -> Repair:
+        """Raise etcd's alarm NOSPACE, as an exceeded quota does: reads succeed, and writes fail."""
+        alarm = {"alarm": "NOSPACE", "memberID": self._post("maintenance/status")["header"]["member_id"]}
+        self._post("maintenance/alarm", action="ACTIVATE", **alarm)
+        return lambda: self._post("maintenance/alarm", action="DEACTIVATE", **alarm)
+
+    def _post(self, method: str, **request: object) -> Any:
+        bundle = self._bundles / HOSTS[0]
+        context = ssl.create_default_context(cafile=bundle / "ca.crt")
+        context.load_cert_chain(bundle / "client.crt", bundle / "client.key")
+        direct = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+        )
+        with direct.open(f"{self.etcd.urls[0]}/v3/{method}", json.dumps(request).encode(), SETTLE_LIMIT) as reply:
+            return json.load(reply)
+
+    # ------------------------------------------------------------ checks
+
+    def settle(self) -> list[str]:
+        """Wait until every guest is protected and has served its client. Return what is missing after SETTLE_LIMIT."""
+        began = time.monotonic()
+        while True:
+            code, text = self.hosts[0].call("status", "status")
+            unanswered = [guest.name for guest in self.guests if guest.client.last_reply < began]
+            if code == 0 and not unanswered:
+                return []
+            if time.monotonic() > began + SETTLE_LIMIT:
+                return [f"not recovered within {SETTLE_LIMIT:g} s; no reply from {unanswered}:\n{text}"]
+            time.sleep(STATUS_INTERVAL)
+
+    def _collect_boots(self, host: Machine) -> None:
+        """Find the boots of guests in a host's input logs. Call this before the host boots, which deletes them."""
+        for path in host.volumes.glob("*/*.inputs"):
+            uuid, started_ns, _ = path.name.split(".")
+            with suppress(StateError):  # the power failed before its header was written
+                if inputlog.read(path).base_step == 0:
+                    self._boots[uuid].add(int(started_ns) / 1e9)
+
+    def violations(self) -> list[str]:
+        """Return all that the clients and the hosts' logs show."""
+        for host in self.hosts:
+            self._collect_boots(host)
+        found = [text for host in self.hosts for text in host.tracebacks()]
+        for guest in self.guests:
+            checker = guest.client.checker
+            texts = [*checker.violations, *checker.unexplained(self._boots[guest.uuid])]
+            found += (f"{guest.name}: {text}" for text in texts)
+        return found
+
+    def records(self) -> dict[str, list[TermRecord]]:
+        return record_history(self.etcd, self._bundles / HOSTS[0])
+
+
+def record_history(etcd: EtcdCluster, bundle: Path) -> dict[str, list[TermRecord]]:
+    """Return every record that each guest has had, by UUID. etcd must have a quorum."""
+    flags = (f"--cacert={bundle}/ca.crt", f"--cert={bundle}/client.crt", f"--key={bundle}/client.key")
+    etcdctl = ("etcdctl", f"--endpoints={etcd.endpoints}", *flags, "--write-out=json")
+    environment, records = {"PATH": os.environ["PATH"]}, defaultdict(list)
+    put = subprocess.run([*etcdctl, "put", END, ""], env=environment, capture_output=True, check=True)
+    last = json.loads(put.stdout)["header"]["revision"]
+    with subprocess.Popen(
+        [*etcdctl, "watch", "--prefix", "--rev=1", "/"], env=environment, stdout=subprocess.PIPE
+    ) as watch:
+        assert watch.stdout
+        for entry in (event["kv"] for line in watch.stdout for event in json.loads(line)["Events"]):
+            key = base64.b64decode(entry["key"]).decode()
+            if key.endswith("/record"):
+                records[key.split("/")[-2]].append(codec.loads(TermRecord, base64.b64decode(entry["value"])))
+            if entry["mod_revision"] >= last:
+                break
+        watch.kill()
+    return records
