@@ -254,9 +254,13 @@ def _protect(
 
     standby = record.arbiter.standby(record.load(), info.name, unsafe=options.unsafe_disk or options.unsafe_output)
     if standby:
-        options = replace(options, secondary=SecondaryAddress(standby.host, standby.port, standby.bulk_port))
+        options = replace(
+            options, secondary=SecondaryAddress(standby.host, standby.port, standby.bulk_port, standby.fallbacks)
+        )
     keys, endpoint = client_keys(options, standby.key if standby else "")
-    secondary = standby or PeerAddress(endpoint.host, endpoint.control_port, endpoint.key.decode())
+    secondary = standby or PeerAddress(
+        endpoint.host, endpoint.control_port, endpoint.key.decode(), fallbacks=endpoint.fallbacks
+    )
     with ExitStack() as stack:
         domain: Domain = hypervisor.attach(info.domid, output_limit=options.output_buffer)
         stack.callback(domain.close)
@@ -269,7 +273,7 @@ def _protect(
             domain.output.plug()
         for risk in domain.unsafe:
             log.warning("Running with an --unsafe option: %s", risk)
-        if replicated and before.peer is not None and before.peer != secondary:
+        if replicated and before.peer is not None and not before.peer.is_same_secondary(secondary):
             raise UsageError(
                 f"--secondary is {options.secondary}, but the secondary at {before.peer.host} may still have a replica "
                 f"of {info.name} and could fail over. Either run the primary with the previous secondary and stop it "
@@ -406,8 +410,8 @@ def client_keys(options: PrimaryOptions, standby_key: str = "") -> tuple[Any, En
     own, trusted = keys.own(), keys.trusted()
     if standby_key:
         public = standby_key.encode()
-    elif address.host in trusted:
-        public = trusted[address.host]
+    elif names := [each for each in address.addresses if each in trusted]:
+        public = trusted[names[0]]
     elif is_loopback(address.host):
         public = own.public
     elif len(trusted) == 1:
@@ -417,4 +421,4 @@ def client_keys(options: PrimaryOptions, standby_key: str = "") -> tuple[Any, En
             f"There is no trusted key for the secondary at {address.host}. On the secondary, run "
             f"`checkpointd keys show`. On this host, run `checkpointd keys trust {address.host} KEY`."
         )
-    return own, Endpoint(address.host, public, address.control_port, address.bulk_port)
+    return own, Endpoint(address.host, public, address.control_port, address.bulk_port, address.fallbacks)

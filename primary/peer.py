@@ -22,14 +22,21 @@ from checkpointd.wire.sockets import Context, Endpoint
 
 @dataclass(frozen=True)
 class SecondaryLinks:
-    """The address of one secondary, and the connections that follow its control link."""
+    """The addresses of one secondary, and the connections that follow its control link."""
 
     context: Context
     endpoint: Endpoint
     keys: KeyPair  # of this host
 
     def bulk(self, control: ControlLink) -> BulkLink:
-        return BulkLink(self.context, self.endpoint, self.keys, lambda: control.peer_address, lambda: control.version)
+        return BulkLink(
+            self.context,
+            self.endpoint,
+            self.keys,
+            lambda: control.bulk_address,
+            lambda: control.version,
+            control.has_failed,
+        )
 
     def mirror(self, control: ControlLink, session: SendSession) -> MirrorLink:
         return MirrorLink.connect(self.context, self.endpoint, self.keys, control, session.number, session.term)

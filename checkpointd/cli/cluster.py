@@ -43,7 +43,7 @@ members."""
 
 _JOIN: Final = """\
 Add this host to the cluster: publish its key and address in etcd, store the certificates, and enable and start
-checkpointd.service. Repeat the command to change the URLs, the certificates, the address or the ports."""
+checkpointd.service. Repeat the command to change the URLs, the certificates, the addresses or the ports."""
 
 _LEAVE: Final = """\
 Take this host out of the cluster, and disable checkpointd.service. Refused while it owns a guest or is a standby: run
@@ -84,7 +84,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     join.add_argument("--name", help="this host's name in the cluster (default: its hostname)")
     join.add_argument(
-        "--address", help="the address for replication and for other agents (default: the one that reaches etcd)"
+        "--address",
+        action="append",
+        metavar="ADDRESS[,...]",
+        help="the address for replication and for other agents; for redundant links, several IP addresses in order of "
+        "preference (default: the one that reaches etcd)",
     )
     others = arguments.other_options(join)
     for name, default in (("agent", AGENT_PORT), ("control", CONTROL_PORT), ("bulk", BULK_PORT)):
@@ -153,6 +157,7 @@ def _certificates(args: argparse.Namespace) -> int:
 
 
 def _join(args: argparse.Namespace) -> int:
+    args.address = ",".join(args.address) if args.address else None
     options = ("certificates", "name", "address", "agent_port", "control_port", "bulk_port")
     request = hosts.JoinRequest(endpoints=etcd.parse_endpoints(args.etcd), **{n: getattr(args, n) for n in options})
     print(hosts.join(args.state_dir, request, timeout_factor()), flush=True)

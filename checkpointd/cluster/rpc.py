@@ -1,6 +1,9 @@
 """Requests between the hosts of a cluster: JSON over ZeroMQ CURVE, to the agent's port.
 
 A connection carries one request at a time. Each request and each reply is one message (daemon/requests.py).
+
+If a host has several addresses, a call probes all of them, and sends its request over the first that replies. A request
+is never sent twice, because not all are idempotent.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
@@ -74,13 +77,13 @@ class RpcServer(Closing):
         self,
         handlers: Handlers,
         keys: KeyPair,
-        address: str,
+        addresses: Sequence[str],
         port: int,
         *,
         fast: Collection[type[Request[Any]]] = (),
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """Raises WireError if the port is not available."""
+        """Raises WireError if the port is not available. An absent IP address is served once it appears."""
         self._dispatcher = Dispatcher(handlers, ClusterError)
         self._fast = fast
         self._on_fatal = on_fatal
@@ -93,7 +96,7 @@ class RpcServer(Closing):
             context = sockets.new_context()
             stack.callback(context.term)
             stack.callback(Authenticator(context, self._callers, on_fatal=on_fatal).close)
-            self._socket = sockets.router(context, address, port, keys, _TRAFFIC)
+            self._socket = sockets.router(context, addresses, port, keys, _TRAFFIC, absent_ok=True)
             stack.callback(self._socket.close)
             self.port = sockets.bound_port(self._socket)
             self._wake = Wake()
@@ -130,8 +133,11 @@ class RpcServer(Closing):
             self._on_fatal(error)
 
     def _receive(self) -> None:
-        first, *_, last = self._socket.recv_multipart(copy=False)
-        route = first.bytes
+        first, *parts = self._socket.recv_multipart(copy=False)
+        route, last = first.bytes, parts[-1]
+        if parts[0].buffer == sockets.PROBE:
+            self._send(route, sockets.PROBE)
+            return
         try:
             if str(last.get("User-Id")).encode() not in self._callers.keys:
                 raise ClusterError("The calling host is no longer in the cluster. Run `checkpointd cluster leave`.")
@@ -170,7 +176,7 @@ class RpcServer(Closing):
 
 
 def _endpoint(host: Host) -> sockets.Endpoint:
-    return sockets.Endpoint(host.address, host.key.encode(), host.agent_port, host.agent_port)
+    return sockets.Endpoint(host.address, host.key.encode(), host.agent_port, host.agent_port, host.fallbacks)
 
 
 class _Connection:
@@ -180,17 +186,20 @@ class _Connection:
 
     def __init__(self, context: sockets.Context, endpoint: sockets.Endpoint, keys: KeyPair) -> None:
         self.endpoint = endpoint
-        self.unsent: bytes | None = None
+        self.unsent: list[bytes] | None = None
+        self.probes = 0  # that are sent and not answered, also those of earlier calls
+        self.request: bytes | None = None  # to send if this link is the first to answer its probes
         self._stack = ExitStack()
         self.socket, self.monitor = self._stack.enter_context(
             sockets.monitored_dealer(context, endpoint, keys, sum(_FAILURES), _TRAFFIC)
         )
 
     def send(self) -> None:
-        """Send the request, unless the handshake is incomplete."""
+        """Send the request or the probe, unless the handshake is incomplete."""
         if self.unsent is not None:
             with suppress(zmq.Again):
-                self.socket.send(self.unsent, zmq.NOBLOCK)
+                self.socket.send_multipart(self.unsent, zmq.NOBLOCK)
+                self.probes += self.unsent is sockets.PADDED_PROBE
                 self.unsent = None
 
     def close(self) -> None:
@@ -236,13 +245,15 @@ class RpcClient(Closing):
             self._calls += 1
         try:
             for host in hosts:
-                try:
-                    connection = self._acquire(_endpoint(host))
-                except (WireError, zmq.ZMQError) as error:
-                    results[host.id] = _unavailable(host, f"cannot be called ({error.__cause__ or error}).")
-                    continue
-                pending[connection] = host
-                connection.unsent = message
+                for link in _endpoint(host).links:
+                    try:
+                        connection = self._acquire(link)
+                    except (WireError, zmq.ZMQError) as error:
+                        results[host.id] = _unavailable(host, f"cannot be called ({error.__cause__ or error}).")
+                        continue
+                    pending[connection] = host
+                    connection.unsent = sockets.PADDED_PROBE if host.fallbacks else [message]
+                    connection.request = message if host.fallbacks else None
             while pending and self._exchange(request, pending, results, deadline):
                 pass
         finally:
@@ -270,15 +281,30 @@ class RpcClient(Closing):
             poller.register(connection.monitor, zmq.POLLIN)
         ready = dict(poller.poll(math.ceil(max(deadline - time.monotonic(), 0) * 1000)))
         for connection, host in list(pending.items()):
+            if connection not in pending:
+                continue  # another link has been selected
             if ready.get(connection.socket, 0) & zmq.POLLIN:
-                results[host.id] = _result(host, request, connection.socket.recv_multipart()[-1])
+                if (reply := connection.socket.recv_multipart()[-1]) == sockets.PROBE:
+                    self._on_probe_reply(connection, pending)
+                    continue
+                results[host.id] = _result(host, request, reply)
                 del pending[connection]
                 self._release(connection)
-            elif connection.monitor in ready:
+            elif connection.monitor in ready:  # the result of a remaining link replaces this one
                 results[host.id] = _unavailable(host, _FAILURES[sockets.next_event(connection.monitor)])
                 del pending[connection]
                 connection.close()
         return bool(ready) and not self._closed
+
+    def _on_probe_reply(self, connection: _Connection, pending: dict[_Connection, Host]) -> None:
+        """Select this link for the request, unless the reply belongs to an earlier call."""
+        connection.probes -= 1
+        if connection.probes or connection.request is None:
+            return
+        connection.unsent, connection.request = [connection.request], None
+        for other in [each for each, host in pending.items() if host is pending[connection] and each is not connection]:
+            del pending[other]
+            self._release(other)
 
     def _acquire(self, endpoint: sockets.Endpoint) -> _Connection:
         with self._lock:
@@ -301,8 +327,9 @@ class RpcClient(Closing):
     def disconnect(self, host: Host) -> None:
         """Close the idle connections to a host that has left the cluster. They would otherwise reconnect forever."""
         with self._lock:
-            for connection in self._idle.pop(_endpoint(host), []):
-                connection.close()
+            for link in _endpoint(host).links:
+                for connection in self._idle.pop(link, []):
+                    connection.close()
 
     def close(self) -> None:
         """Close all connections. Calls in progress fail with ClusterError. Idempotent."""
@@ -318,7 +345,8 @@ class RpcClient(Closing):
 
 
 def _unavailable(host: Host, reason: str) -> ClusterError:
-    return ClusterError(f"The agent of {host.name} ({_endpoint(host).address(_TRAFFIC)}) {reason}")
+    addresses = ", ".join(link.address(_TRAFFIC) for link in _endpoint(host).links)
+    return ClusterError(f"The agent of {host.name} ({addresses}) {reason}")
 
 
 def _result(host: Host, request: Request[Reply], message: bytes) -> Reply | CheckpointdError:

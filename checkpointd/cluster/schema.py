@@ -38,10 +38,15 @@ class Host:
     name: str  # unique in the cluster
     key: str  # its public CURVE key, in Z85
     address: str  # at which the other hosts reach it
+    fallbacks: tuple[str, ...] = ()  # further IP addresses, in order of preference
     agent_port: int
     control_port: int  # of its secondary
     bulk_port: int
     drain: Drain | None = None
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return self.address, *self.fallbacks
 
     @property
     def id(self) -> HostId:

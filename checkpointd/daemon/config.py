@@ -25,7 +25,7 @@ from checkpointd.daemon.options import (
     duration,
     duration_or_auto,
     endpoint,
-    host,
+    hosts,
     integer,
     load,
     name_of,
@@ -156,7 +156,11 @@ class PrimaryOptions(CommonOptions):
     domid: int | None = setting(integer(0, LAST_DOMID, "DOMID"), "", "select the guest by domain ID")
     uuid: str | None = setting(uuid_value(), "", "select the guest by UUID, which is stable across reboots")
     namespace: str = setting(NAMESPACE, "primary", "namespace of an embedded guest (`checkpointd guest --namespace`)")
-    secondary: SecondaryAddress = setting(endpoint(CONTROL_PORT, BULK_PORT), "127.0.0.1", "address of the secondary")
+    secondary: SecondaryAddress = setting(
+        endpoint(CONTROL_PORT, BULK_PORT),
+        "127.0.0.1",
+        "address of the secondary; for redundant links, its IP addresses in order of preference",
+    )
     mode: str | None = setting(
         choice("remus", "colo"),
         "",
@@ -354,7 +358,7 @@ class SecondaryOptions(CommonOptions):
 
     role: ClassVar[str] = "secondary"
 
-    listen: str = setting(host(), "127.0.0.1", "address on which to accept connections from primaries")
+    listen: tuple[str, ...] = setting(hosts(), "127.0.0.1", "addresses on which to accept connections from primaries")
     control_port: int = setting(
         integer(1, 65535, "PORT"), str(CONTROL_PORT), "TCP port for heartbeats and acknowledgements"
     )

@@ -23,11 +23,12 @@ def parse_device(table: object) -> FenceDevice:
     if not isinstance(table, dict) or set(table) != set(KEYS):
         raise BadValueError(f"must have exactly the keys {', '.join(KEYS)}; the agent's options belong in their file")
     host, agent, options = (table[key] for key in KEYS)
-    if not isinstance(host, str) or (address := normalized_address(host)) is None:
-        raise BadValueError("host must be an IP address in quotes")
+    addresses = [normalized_address(each.strip()) for each in str(host).split(",")]
+    if None in addresses:
+        raise BadValueError("host must be an IP address in quotes, or several that are separated by commas")
     if not isinstance(agent, str) or agent.split() != [agent] or "\0" in agent:
         raise BadValueError("agent must be the name or path of a program, without arguments")
     files = options if isinstance(options, list) else [options]
     if not files or not all(isinstance(file, str) and file.startswith("/") and "\0" not in file for file in files):
         raise BadValueError("options must be the absolute path of a file, or a list of such paths")
-    return FenceDevice(address, agent, tuple(map(Path, files)))
+    return FenceDevice(tuple(filter(None, addresses)), agent, tuple(map(Path, files)))

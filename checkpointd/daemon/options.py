@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 from checkpointd.daemon import fence_tables, paths
 from checkpointd.daemon.units import BadValueError, format_duration, format_size, parse_duration, parse_size
 from checkpointd.util.errors import UsageError
-from checkpointd.util.fence_device import FenceDevice
+from checkpointd.util.fence_device import FenceDevice, normalized_address
 from checkpointd.util.spelling import suggestion
 
 ENVIRONMENT_PREFIX = "CHECKPOINTD_"
@@ -34,6 +34,7 @@ TEST_PREFIXES = ("LAB_", "CAMPAIGN_")
 TABLES = ("primary", "secondary", "agent")  # of the file; each role reads its own table
 POSITIONAL = "guest"  # the field that is given without a flag
 PORT_LIMIT = 65535
+ADDRESSES_MAX = 4  # of one host; each takes six of a primary's 64 ZeroMQ sockets
 # A paragraph in each daemon's --help.
 SOURCES = """\
 Each option can also be set in /etc/checkpointd.toml or the --config file (`log-level = "debug"` under
@@ -64,14 +65,19 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class SecondaryAddress:
-    """A secondary's address: HOST[:CONTROLPORT:BULKPORT]."""
+    """A secondary's addresses: HOST[,HOST...][:CONTROLPORT:BULKPORT]."""
 
     host: str
     control_port: int
     bulk_port: int
+    fallbacks: tuple[str, ...] = ()  # further IP addresses, in order of preference
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return self.host, *self.fallbacks
 
     def __str__(self) -> str:
-        return f"{_bracketed(self.host)}:{self.control_port}:{self.bulk_port}"
+        return f"{','.join(map(_bracketed, self.addresses))}:{self.control_port}:{self.bulk_port}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,15 +242,27 @@ def directory() -> ValueType:
 _IPV6 = r"[0-9A-Fa-f:.]+(?:%[\w.-]+)?"  # an address in brackets, with the interface of a link-local address
 
 
-def host() -> ValueType:
-    """A host name or address without a port. Brackets around an IPv6 address are optional."""
+def hosts() -> ValueType:
+    """See parse_hosts()."""
+    return ValueType("HOST[,...]", parse_hosts)
 
-    def parse(text: str) -> str:
-        if match := re.fullmatch(rf"\[({_IPV6})\]|([^\s\[\]/]{{1,253}})", text):
-            return match[1] or match[2]
-        raise BadValueError(f"{text!r} is not a host name or address")
 
-    return ValueType("HOST", parse)
+def parse_hosts(text: str) -> tuple[str, ...]:
+    """Parse a host name, or comma-separated IP addresses, without a port. Brackets around an IPv6 address are optional.
+    Raises BadValueError.
+    """
+    found = tuple(_host(each.strip()) for each in text.split(","))
+    # libzmq resolves names in the thread that sends heartbeats, and the failed link may be the one to the name server.
+    distinct = set(map(normalized_address, found)) - {None, "0.0.0.0", "::"}  # noqa: S104 - they are rejected
+    if len(found) > 1 and not len(distinct) == len(found) <= ADDRESSES_MAX:
+        raise BadValueError(f"{text!r} is not a list of up to {ADDRESSES_MAX} different IP addresses")
+    return found
+
+
+def _host(text: str) -> str:
+    if match := re.fullmatch(rf"\[({_IPV6})\]|([^\s\[\]/]{{1,253}})", text):
+        return match[1] or match[2]
+    raise BadValueError(f"{text!r} is not a host name or address")
 
 
 def _is_ipv6(text: str) -> bool:
@@ -274,14 +292,16 @@ def _port(text: str, low: int = 1) -> int:
 
 def endpoint(control_port: int, bulk_port: int) -> ValueType:
     def parse(text: str) -> SecondaryAddress:
-        host, ports = _split_address(text)
+        others, comma, last = text.rpartition(",")
+        last, ports = _split_address(last.strip())
+        host, *fallbacks = parse_hosts(others + comma + last)
         if not ports:
-            return SecondaryAddress(host, control_port, bulk_port)
+            return SecondaryAddress(host, control_port, bulk_port, tuple(fallbacks))
         if len(ports) != 2:
             raise BadValueError(f"{text!r} is neither HOST nor HOST:CONTROLPORT:BULKPORT")
-        return SecondaryAddress(host, _port(ports[0]), _port(ports[1]))
+        return SecondaryAddress(host, _port(ports[0]), _port(ports[1]), tuple(fallbacks))
 
-    return ValueType("HOST[:CONTROLPORT:BULKPORT]", parse)
+    return ValueType("HOST[,...][:CONTROLPORT:BULKPORT]", parse)
 
 
 def address(*, auto: bool) -> ValueType:

@@ -61,6 +61,15 @@ class PeerAddress:
     port: int = 0  # control port of its secondary; 0: it has only connected as a primary, and cannot be queried
     key: str = ""  # public key of its secondary, as `checkpointd keys show` prints it
     bulk_port: int = 0  # of its secondary; only in a cluster, where the primary has no --secondary
+    fallbacks: tuple[str, ...] = ()  # further IP addresses, in order of preference
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return self.host, *self.fallbacks
+
+    def is_same_secondary(self, other: PeerAddress) -> bool:
+        """Return whether both name one secondary, of which links may have been added, removed or reordered."""
+        return (self.key, self.port) == (other.key, other.port) and not set(self.addresses).isdisjoint(other.addresses)
 
 
 class VolumeContent(StrEnum):

@@ -20,7 +20,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import INTACT, ContentReport, Extents, Integrity, Reading
 from checkpointd.ha import permits, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
@@ -212,8 +212,25 @@ def query_peer(
     the code is PEER_UNREACHABLE. `disks`: where to read volumes, if not at their recorded paths. For the other
     arguments see StartRequest.
     """
-    peer = record.peer
-    assert peer is not None, "the caller has checked it"
+    assert record.peer is not None, "the caller has checked it"
+    failures = []
+    for address in record.peer.addresses:
+        result = _query_link(records, record, replace(record.peer, host=address), disks, domain, discarded=discarded)
+        if result is None or result.code != RefusalCode.PEER_UNREACHABLE:
+            return result
+        failures.append(result)
+    return replace(failures[0], message=" ".join(dict.fromkeys(each.message for each in failures)))
+
+
+def _query_link(
+    records: OwnershipStore,
+    record: Ownership,
+    peer: PeerAddress,
+    disks: Mapping[str, Path],
+    domain: str,
+    *,
+    discarded: bool,
+) -> Problem | None:
     try:
         socket.create_connection((peer.host, peer.port), CONNECT_TIMEOUT).close()  # ZeroMQ does not report the cause
     except ConnectionRefusedError:

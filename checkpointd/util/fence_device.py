@@ -11,7 +11,7 @@ from pathlib import Path
 class FenceDevice:
     """One way to power off a peer host."""
 
-    host: str  # its IP address on the replication link, as normalized_address() returns it
+    addresses: tuple[str, ...]  # of the host on the replication links, as normalized_address() returns them
     agent: str  # the name or path of a fence agent
     options: tuple[Path, ...]  # files of name=value lines; one for each power supply, all of which are powered off
 

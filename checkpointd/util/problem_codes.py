@@ -69,6 +69,7 @@ ProblemCode: TypeAlias = (
         "handshake-failed", "handshake-aborted", "handshake-timeout", "bulk-port-unreachable", "protocol-error",
         "connecting", "wire-error",
     ], "Primary cannot connect"]
+    | Annotated[Literal["link-down"], "Link is down"]
     | Annotated[Literal[
         "refused", "term-not-stored", "no-journal-space", "insufficient-memory", "hypervisor-mismatch",
         "standby-is-owner", "guest-on-peer", "duplicate-uuid", "busy", "term", "memory", "hypervisor", "state",

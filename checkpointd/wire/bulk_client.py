@@ -70,15 +70,17 @@ class BulkLink:
         keys: KeyPair,
         address: Callable[[], str] = lambda: "",
         version: Callable[[], int | None] = lambda: None,
+        has_failed: Callable[[str], bool] = lambda address: False,
     ) -> None:
-        """`address` returns the IP address at which the control link has reached the secondary, which avoids another
-        DNS lookup. It returns "" while that address is unknown. `version` returns ControlLink.version.
+        """The functions are ControlLink's `bulk_address`, `version` and has_failed(). Its address also avoids another
+        DNS lookup.
         """
         self._context = context
-        self._endpoint = endpoint
+        self._endpoint = endpoint  # with the address of the current socket, once there is one
         self._keys = keys
         self._address = address
         self._version = version
+        self._has_failed = has_failed
         self._sockets = ExitStack()  # closes the two that follow
         self._socket: Socket | None = None
         self._monitor: Socket | None = None
@@ -199,25 +201,32 @@ class BulkLink:
         """Process the monitor's events, and start to connect if necessary. Raises WireError if the connection was lost
         while frames were in flight, or while a reply was `awaited`.
         """
+        awaited |= self._unconfirmed > 0
+        moved = self._address() not in ("", self._endpoint.host)
+        # A link that still works is left only while nothing is in flight, so that nothing has to be sent again.
         if self._socket is None:
             self._open_socket()
+        elif moved and (not awaited or self._has_failed(self._endpoint.host)):
+            self._reconnect(awaited=awaited)
         assert self._monitor is not None, "it is created with the socket"
         while is_readable(self._monitor):
             event = next_event(self._monitor)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self.problem = None
             elif event == zmq.EVENT_DISCONNECTED and not self.problem:
-                # Close the socket: otherwise libzmq would reconnect and continue in the middle of a part.
-                awaited |= self._unconfirmed > 0
-                self.close()
-                if awaited:
-                    raise WireError(str(connect_errors.lost(self._endpoint.address(BULK))))
-                self._open_socket()
+                self._reconnect(awaited=awaited)
             elif event not in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CONNECT_RETRIED):  # these would hide the actual cause
                 self.problem = self._diagnoser.diagnose(event, time.monotonic_ns()) or self.problem
 
+    def _reconnect(self, *, awaited: bool) -> None:
+        self.close()  # otherwise libzmq would reconnect and continue in the middle of a part
+        if awaited:
+            raise WireError(str(connect_errors.lost(self._endpoint.address(BULK))))
+        self._open_socket()
+
     def _open_socket(self) -> None:
-        endpoint = replace(self._endpoint, host=self._address() or self._endpoint.host)
+        self._endpoint = endpoint = self._endpoint.at(self._address() or self._endpoint.host)
+        self._diagnoser = connect_errors.ConnectDiagnoser(endpoint.address(BULK))
         try:
             self._socket, self._monitor = self._sockets.enter_context(
                 monitored_dealer(self._context, endpoint, self._keys, connect_errors.EVENTS, BULK)

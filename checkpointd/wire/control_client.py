@@ -7,7 +7,8 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from contextlib import ExitStack
+from typing import TYPE_CHECKING
 
 import zmq
 
@@ -18,33 +19,15 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
 from checkpointd.wire import connect_errors
 from checkpointd.wire.frames import FrameError
+from checkpointd.wire.links import Connection, LinkGroup
 from checkpointd.wire.messages import FromPrimary, Hello, Message, encode
 from checkpointd.wire.session import ControlSession, LoopProgress
-from checkpointd.wire.sockets import (
-    CLIENT_HANDSHAKE_MS,
-    CONNECT_MS,
-    CONTROL,
-    Context,
-    Endpoint,
-    Socket,
-    is_readable,
-    monitored_dealer,
-    next_event,
-)
+from checkpointd.wire.sockets import BULK, CONTROL, Context, Endpoint, Traffic
 
 if TYPE_CHECKING:
     from checkpointd.wire.keys import KeyPair
 
 log = logging.getLogger(__name__)
-
-_RECEIVE_BATCH: Final = 64  # messages that are received before the heartbeat timer is checked again
-
-# libzmq reconnects after a lost connection, but not after a denied key or data that is not ZMTP. An operator may trust
-# this host's key at any time, so the link then creates a new socket after DENIED_REOPEN_MS. As a last resort it creates
-# one after REOPEN_MS without a connection, which is longer than one attempt can take.
-_FINAL_EVENTS: Final = (zmq.EVENT_HANDSHAKE_FAILED_AUTH, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
-DENIED_REOPEN_MS: Final = 1000
-REOPEN_MS: Final = CONNECT_MS + CLIENT_HANDSHAKE_MS + 1000
 
 
 class ControlLink:
@@ -54,6 +37,9 @@ class ControlLink:
     The callbacks run on that thread. `deliver` receives each message of this session, and must not block. `on_error`
     receives the first malformed message of each connection, which is dropped. `on_fatal` receives any other error; the
     thread has then ended, and the daemon must exit. `on_rtt` receives the round trip of each heartbeat, in ns.
+
+    If the secondary has several addresses, the thread also probes both ports on each, every `probe_s`. The session uses
+    one connection at a time, and a change of the link is a reconnect to it.
     `fitness` is called for each heartbeat, so that its value is current even while the epoch loop is blocked.
     """
 
@@ -69,17 +55,26 @@ class ControlLink:
         on_fatal: Callable[[BaseException], None],
         on_rtt: Callable[[int], None] | None = None,
         fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE,
+        probe_s: float = 0.1,
         clock: Callable[[], int] = MONOTONIC,
     ) -> None:
-        self._context = context
+        def connections(traffic: Traffic) -> list[Connection]:
+            return [Connection(context, link, keys, traffic, self._poller, clock) for link in endpoint.links]
+
         self._endpoint = endpoint
-        self._keys = keys
+        self._poller = zmq.Poller()
+        self._control = LinkGroup("control", connections(CONTROL))
+        self._bulk = LinkGroup("bulk", connections(BULK))  # only for probes
+        self._groups = [self._control, self._bulk] if endpoint.fallbacks else [self._control]
+        self._connections = [each for group in self._groups for each in group.connections]
+        self._in_use: tuple[Connection, int] | None = None  # by the session, with its count of handshakes
+        self._probe_ns = round(probe_s * 1e9)
+        self._probe_at = clock() if endpoint.fallbacks else None
         self._deliver = deliver
         self._on_error = on_error
         self._on_fatal = on_fatal
         self._on_rtt = on_rtt
         self._clock = clock
-        self._diagnoser = connect_errors.ConnectDiagnoser(endpoint)
         self._session = ControlSession(int(heartbeat_s * 1e9), fitness)
         self._progress = LoopProgress()
         self._queue: deque[tuple[FromPrimary, Hello]] = deque()  # for the thread to send, each with its session
@@ -87,14 +82,11 @@ class ControlLink:
         self._wake = Wake()
         self._closing = False
         self._error_reported = False  # on_error was called for this connection
-        self._handshake_failed = False  # there is no connection because a handshake has failed
         self.last_received_ns: int | None = None  # time of the last message of this session, by the link's clock
         self.problem: Problem | None = connect_errors.connecting(endpoint)  # why there is no connection
-        # When to replace the socket by a new one, unless it connects before; None: it has connected.
-        self._reopen_at: int | None = None
         # When the last connection that delivered a message ended, by the link's clock; None: it is still open.
         self.lost_ns: int | None = None
-        self.peer_address = ""  # the secondary's IP address; "": nothing was received yet
+        self._resolved = ""  # the IP address from which the last message came
         self.bad_frames = 0
         self._thread = threading.Thread(target=self._run, name="control-link", daemon=True)
 
@@ -137,6 +129,24 @@ class ControlLink:
         return self._session.connected
 
     @property
+    def peer_address(self) -> str:
+        """The IP address that identifies the secondary's host, whichever link is in use; "": not known yet."""
+        return self._endpoint.host if self._endpoint.fallbacks else self._resolved
+
+    @property
+    def bulk_address(self) -> str:
+        """The IP address at which to reach the bulk port now; "": not known yet."""
+        return self._bulk.active.endpoint.host if self._endpoint.fallbacks else self._resolved
+
+    def has_failed(self, address: str) -> bool:
+        """Return whether one of the secondary's ports replies at another address, but not at this one. Thread-safe."""
+        return any(address in group.failed for group in self._groups)
+
+    def is_active(self, address: str) -> bool:
+        """Return whether this address is selected for one of the secondary's ports. Thread-safe."""
+        return any(address == group.active.endpoint.host for group in self._groups)
+
+    @property
     def version(self) -> int | None:
         """The protocol version in which the secondary has last accepted a session; None: it never has."""
         return self._session.accepted_version
@@ -173,86 +183,58 @@ class ControlLink:
             self._on_fatal(error)
 
     def _serve(self) -> None:
-        while not self._closing:
-            # Always close the socket, because terminating its context waits for it.
-            with monitored_dealer(self._context, self._endpoint, self._keys, connect_errors.EVENTS) as (
-                socket,
-                monitor,
-            ):
-                self._serve_socket(socket, monitor)
+        self._poller.register(self._wake.fd, zmq.POLLIN)
+        with ExitStack() as stack:  # always close the sockets, because terminating their context waits for them
+            for connection in self._connections:
+                stack.callback(connection.close)
+                connection.open()
+            while not self._closing:
+                self._poller.poll(self._wait_ms())
+                self._wake.clear()
+                self._serve_once()
 
-    def _serve_socket(self, socket: Socket, monitor: Socket) -> None:
-        """Send and receive on one socket, until close() is called or the socket has to be replaced by a new one."""
-        self._diagnoser.start(self._clock())
-        self._reopen_in(REOPEN_MS)
-        poller = zmq.Poller()
-        for source in (socket, monitor, self._wake.fd):
-            poller.register(source, zmq.POLLIN)
-        while not self._closing and not self._reopen_due():
-            poller.poll(self._wait_ms())
-            self._wake.clear()
-            self._watch(monitor)
-            self._receive(socket)
-            self._send_due(socket)
-            self._send_queue(socket)
-            if self._session.timed_out(self._clock()):
-                self._set_problem(connect_errors.unresponsive(self._endpoint))
-                self._session.abandon_connection()
-                self._mark_lost()
-                return
+    def _serve_once(self) -> None:
+        for connection in self._connections:
+            connection.watch()
+        self._follow_connection()
+        for group in self._groups:
+            self._receive(group)
+        if self._probe_at is not None and self._clock() >= self._probe_at:
+            for group in self._groups:
+                group.next_round()
+            self._probe_at = self._clock() + self._probe_ns
+            self._follow_connection()
+        self._send_due()
+        self._send_queue()
+        if self._session.timed_out(self._clock()):
+            self._control.active.open(connect_errors.unresponsive(self._control.active.endpoint))
+            self._session.abandon_connection()
+            self._follow_connection()
 
-    def _mark_lost(self) -> None:
-        """Record the time of a disconnection, unless nothing was received since the previous one."""
-        if self.lost_ns is None:
-            self.lost_ns = self._clock()
-
-    def _reopen_in(self, milliseconds: int) -> None:
-        self._reopen_at = self._clock() + milliseconds * 1_000_000
-
-    def _reopen_due(self) -> bool:
-        return self._reopen_at is not None and self._clock() >= self._reopen_at
+    def _follow_connection(self) -> None:
+        """Pass a change of the active connection on to the session, and log it once."""
+        active = self._control.active
+        if active.problem is None and self._in_use != (active, active.handshakes):
+            log.info("connected to %s", active.endpoint)
+            self.problem, self._error_reported, self._in_use = None, False, (active, active.handshakes)
+            self._session.connect(self._clock())
+        elif active.problem and active.problem != self.problem:
+            log.warning("%s", active.problem)
+            self.problem = active.problem
+            self._session.disconnect()
+            if self.lost_ns is None and self._in_use:  # otherwise nothing was received since the last disconnection
+                self.lost_ns = self._clock()
 
     def _wait_ms(self) -> int | None:
         now = self._clock()
-        waits = [self._session.wait_ns(now)]
-        if self._reopen_at is not None:
-            waits.append(max(0, self._reopen_at - now))
-        left = [wait for wait in waits if wait is not None]
-        return math.ceil(min(left) / 1e6) if left else None  # rounded down, the thread would spin
+        deadlines = (self._probe_at, *(each.reopen_at for each in self._connections))
+        waits = [max(0, deadline - now) for deadline in deadlines if deadline is not None]
+        if (session_wait := self._session.wait_ns(now)) is not None:
+            waits.append(session_wait)
+        return math.ceil(min(waits) / 1e6) if waits else None  # rounded down, the thread would spin
 
-    def _watch(self, monitor: Socket) -> None:
-        """Process the monitor's events, and log each change of the connection once."""
-        while is_readable(monitor):
-            event = next_event(monitor)
-            problem = self._diagnoser.diagnose(event, self._clock())
-            if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                log.info("connected to %s", self._endpoint)
-                self.problem, self._error_reported, self._reopen_at = None, False, None
-                self._session.connect(self._clock())
-            elif event == zmq.EVENT_CONNECT_RETRIED and problem:
-                # This event is the least specific, and must not hide why the last handshake failed.
-                if not self._handshake_failed:
-                    self._set_problem(problem)
-            elif problem and (self._session.connected or event != zmq.EVENT_DISCONNECTED):
-                self._handshake_failed = event != zmq.EVENT_DISCONNECTED
-                self._set_problem(problem)
-                self._session.disconnect()
-                self._mark_lost()
-                if event in _FINAL_EVENTS:
-                    self._reopen_in(DENIED_REOPEN_MS)
-                elif self._reopen_at is None:
-                    self._reopen_in(REOPEN_MS)
-
-    def _set_problem(self, problem: Problem) -> None:
-        if problem != self.problem:
-            log.warning("%s", problem)
-        self.problem = problem
-
-    def _receive(self, socket: Socket) -> None:
-        for _ in range(_RECEIVE_BATCH):
-            if not is_readable(socket):
-                return
-            frames = socket.recv_multipart(zmq.NOBLOCK, copy=False)
+    def _receive(self, group: LinkGroup) -> None:
+        for frames in group.receive():
             now = self._clock()
             try:
                 message = self._session.received([frame.bytes for frame in frames], now)
@@ -266,37 +248,28 @@ class ControlLink:
             if message is None:
                 continue
             self.last_received_ns, self.lost_ns = now, None
-            self.peer_address = str(frames[0].get("Peer-Address"))
+            self._resolved = str(frames[0].get("Peer-Address"))
             if self._session.rtt_ns is not None and self._on_rtt is not None:
                 self._on_rtt(self._session.rtt_ns)
                 self._session.rtt_ns = None
             self._deliver(message)
 
-    def _send_due(self, socket: Socket) -> None:
+    def _send_due(self) -> None:
         while (message := self._session.due(now := self._clock(), self._progress)) is not None:
             session, term = self._session.session_and_term
-            if _sent(socket, encode(message, session=session, term=term, version=self._session.version)):
+            if self._control.active.send(encode(message, session=session, term=term, version=self._session.version)):
                 self._session.sent(message, now)
             else:
                 self._session.blocked(message, now)
 
-    def _send_queue(self, socket: Socket) -> None:
+    def _send_queue(self) -> None:
         while self._queue:
             message, hello = self._queue[0]
             if message is hello:
                 self._session.open(hello, self._clock())
-                self._send_due(socket)
-            elif not self._session.connected or not _sent(
-                socket, encode(message, session=hello.session, term=hello.term, version=self._session.version)
+                self._send_due()
+            elif not self._session.connected or not self._control.active.send(
+                encode(message, session=hello.session, term=hello.term, version=self._session.version)
             ):
                 return
             self._queue.popleft()
-
-
-def _sent(socket: Socket, parts: list[bytes]) -> bool:
-    """Send a message without waiting. Returns False if there is no connection, or its queue is full."""
-    try:
-        socket.send_multipart(parts, zmq.NOBLOCK)
-    except zmq.Again:
-        return False
-    return True

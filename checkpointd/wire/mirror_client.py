@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import zmq
@@ -49,8 +49,18 @@ class MirrorLink:
     libzmq reconnects the socket. Frames that are lost with a connection are not sent again.
     """
 
-    def __init__(self, socket: Socket, session: int, term: int, version: int | None) -> None:
-        """`socket`: a dealer() for the bulk port, which close() closes."""
+    def __init__(
+        self,
+        socket: Socket,
+        session: int,
+        term: int,
+        version: int | None,
+        has_moved: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`socket`: a dealer() for the bulk port, which close() closes. `has_moved` returns whether replication now
+        uses another address, so that this link has to be replaced.
+        """
+        self.has_moved = has_moved
         self.socket = socket
         self._session = session
         self._term = term
@@ -67,9 +77,10 @@ class MirrorLink:
     def connect(
         cls, context: Context, endpoint: Endpoint, keys: KeyPair, control: ControlLink, session: int, term: int
     ) -> MirrorLink:
-        """Start to connect to the address at which `control` has reached the secondary. Raises WireError."""
-        socket = dealer(context, replace(endpoint, host=control.peer_address or endpoint.host), keys, BULK)
-        return cls(socket, session, term, control.version)
+        """Start to connect to the address that `control` has selected. Raises WireError."""
+        address = control.bulk_address
+        socket = dealer(context, endpoint.at(address or endpoint.host), keys, BULK)
+        return cls(socket, session, term, control.version, lambda: control.bulk_address != address)
 
     def queue(self, record: bytes) -> None:
         """Add an encoded record for flush(). A full backlog drops its oldest record, which is the least useful."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -18,7 +18,7 @@ from checkpointd.util.wake import Wake
 from checkpointd.wire import versions
 from checkpointd.wire.frames import BytesLike, Channel, FrameError, Header, Kind, pack_message, unpack_message
 from checkpointd.wire.messages import FromSecondary, Message, decode_payload, encode
-from checkpointd.wire.sockets import BULK, CONTROL, Context, Socket, bound_port, router
+from checkpointd.wire.sockets import BULK, CONTROL, PROBE, Context, Socket, bound_port, router
 from checkpointd.wire.zap import Authenticator
 
 if TYPE_CHECKING:
@@ -63,12 +63,13 @@ class ReplicationServer:
     ends the peer's session. An exception from a callback ends run().
 
     The constructor starts the authenticator and binds both ports. It raises WireError if a port cannot be bound.
+    Of several addresses any may be absent, because a failed link must not prevent the start.
     """
 
     def __init__(
         self,
         context: Context,
-        address: str,
+        addresses: Sequence[str],
         control_port: int,
         bulk_port: int,
         keys: KeyStore,
@@ -97,16 +98,16 @@ class ReplicationServer:
             bytes, bytes
         ] = {}  # by the peer's key: the route of its connection that was logged last
         self.bad_frames: Counter[bytes] = Counter()  # by the peer's key
-        pair = keys.own()
+        pair, redundant = keys.own(), len(addresses) > 1
         self._wake = Wake()
         self.authenticator = Authenticator(context, keys, on_fatal=self._failed)
         # Bind here, so that the constructor reports a port that is in use. From run() on, its thread owns the sockets.
         with ExitStack() as undo:
             undo.callback(self._wake.close)
             undo.callback(self.authenticator.close)
-            self._control = router(context, address, control_port, pair, CONTROL)
+            self._control = router(context, addresses, control_port, pair, CONTROL, absent_ok=redundant)
             undo.callback(self._control.close)
-            self._bulk = router(context, address, bulk_port, pair, BULK)
+            self._bulk = router(context, addresses, bulk_port, pair, BULK, absent_ok=redundant)
             undo.pop_all()
         self.control_port = bound_port(self._control)
         self.bulk_port = bound_port(self._bulk)
@@ -200,6 +201,9 @@ class ReplicationServer:
                 route, *parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 return
+            if parts[0].buffer == PROBE:
+                _send(socket, [route.bytes, PROBE])
+                continue
             peer = _peer(route, parts)
             unsupported = peer.version is not None and not versions.SUPPORTED.includes(peer.version)
             if unsupported and channel is Channel.CONTROL_TO_SECONDARY:

@@ -12,9 +12,9 @@ import os
 import resource
 import socket as net
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 import zmq
@@ -32,6 +32,11 @@ CONTROL_PORT: Final = 10946
 BULK_PORT: Final = 10947
 ZAP_DOMAIN: Final = b"checkpointd"
 
+# The first part of a message that tests a link. Every port replies with that part alone. The padding fills a jumbo
+# frame, so that a link with a wrong MTU fails the test.
+PROBE: Final = b"PING"
+PADDED_PROBE: Final = [PROBE, bytes(9000)]
+
 # Bytes. CURVE adds 33 to each ZeroMQ part (RFC 26: name 8, nonce 8, box 16, flags 1), and libzmq's size limit includes
 # them; 64 leaves a margin.
 CURVE_OVERHEAD: Final = 64
@@ -47,6 +52,7 @@ RECONNECT_MAX_MS: Final = 1000
 
 BACKLOG: Final = 256  # connections that the kernel queues while the I/O thread is busy
 
+_IP_FREEBIND: Final = 15  # from <linux/in.h>; also applies to IPv6 sockets
 _POLLIN: Final = int(zmq.POLLIN)  # arithmetic on the enum takes longer than the call
 _monitors: Final = itertools.count()  # each monitor needs a unique address in its context
 
@@ -78,12 +84,22 @@ BULK: Final = Traffic(io_thread=2, waiting=16, payload_max=BULK_PAYLOAD_MAX, kee
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """The address and ports of a secondary, and the public key that it must prove to have."""
+    """The addresses and ports of a secondary, and the public key that it must prove to have."""
 
     host: str  # a name, which is resolved to IPv4 only, or an address of IPv4 or IPv6
     key: bytes  # public key of the secondary, 40 characters of Z85
     control_port: int = CONTROL_PORT
     bulk_port: int = BULK_PORT
+    fallbacks: tuple[str, ...] = ()  # further IP addresses, in order of preference
+
+    @property
+    def links(self) -> list[Endpoint]:
+        """An endpoint for each address, in order of preference."""
+        return [self.at(host) for host in (self.host, *self.fallbacks)]
+
+    def at(self, host: str) -> Endpoint:
+        """Return this endpoint with `host` as its only address."""
+        return replace(self, host=host, fallbacks=())
 
     def __str__(self) -> str:
         return f"{_bracketed(self.host)}:{self.control_port}:{self.bulk_port}"
@@ -124,7 +140,10 @@ def raise_file_limit() -> int:
 
 
 def dealer(context: Context, endpoint: Endpoint, keys: KeyPair, traffic: Traffic = CONTROL) -> Socket:
-    """Create a primary's socket, and start to connect. Only the calling thread may use it."""
+    """Create a primary's socket, and start to connect. Only the calling thread may use it.
+
+    With several addresses, consecutive messages take the established connections in turn, and may be reordered.
+    """
     socket = context.socket(zmq.DEALER)
     _connect(socket, endpoint, keys, traffic)
     return socket
@@ -152,31 +171,40 @@ def monitored_dealer(
 def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic) -> None:
     """Configure a primary's socket, and start to connect. On failure, close the socket and raise WireError."""
     try:
-        _common(socket, endpoint.host, keys, traffic, CLIENT_HANDSHAKE_MS)
+        _common(socket, keys, traffic, CLIENT_HANDSHAKE_MS)
         socket.setsockopt(zmq.CURVE_SERVERKEY, endpoint.key)  # pins the secondary's key
         # Queue only on an established connection: messages for a dead peer would be lost anyway.
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
-        socket.connect(f"tcp://{endpoint.address(traffic)}")
+        for link in endpoint.links:
+            _select_family(socket, link.host)
+            socket.connect(f"tcp://{link.address(traffic)}")
     except zmq.ZMQError as error:
         socket.close()
         raise WireError(f"Cannot connect to {endpoint}: {error.strerror}. Check the address in --secondary.") from error
 
 
-def router(context: Context, address: str, port: int, keys: KeyPair, traffic: Traffic) -> Socket:
-    """Create a secondary's listening socket. The authenticator must be running. Raises WireError."""
-    socket = context.socket(zmq.ROUTER)
+def router(
+    context: Context, addresses: Sequence[str], port: int, keys: KeyPair, traffic: Traffic, *, absent_ok: bool = False
+) -> Socket:
+    """Create a socket that listens on the same port of each address. `absent_ok`: an IP address that this host does not
+    have is served as soon as it appears. The authenticator must be running. Raises WireError.
+    """
+    socket, address = context.socket(zmq.ROUTER), addresses[0]
     try:
-        _common(socket, address, keys, traffic, HANDSHAKE_MS)
+        _common(socket, keys, traffic, HANDSHAKE_MS)
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # no authenticator, no connection: fail closed
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # fail with EHOSTUNREACH instead of dropping the message
         socket.setsockopt(zmq.ROUTER_HANDOVER, 0)  # a new connection cannot take over an existing route
-        socket.setsockopt(zmq.USE_FD, _listen(address, port))
-        socket.bind(f"tcp://{_bracketed(address)}:{port}")
+        for address in addresses:
+            _select_family(socket, address)
+            socket.setsockopt(zmq.USE_FD, _listen(address, port, absent_ok=absent_ok))
+            socket.bind(f"tcp://{_bracketed(address)}:{port}")
+            port = port or bound_port(socket)
     except (zmq.ZMQError, OSError) as error:
         socket.close()
         code = errno.EADDRNOTAVAIL if isinstance(error, net.gaierror) else error.errno
@@ -184,7 +212,7 @@ def router(context: Context, address: str, port: int, keys: KeyPair, traffic: Tr
     return socket
 
 
-def _listen(address: str, port: int) -> int:
+def _listen(address: str, port: int, *, absent_ok: bool) -> int:
     """Return the descriptor of a listening TCP socket, for libzmq to own. Raises OSError.
 
     A listener created by libzmq would have the TOS byte set. Accepted connections inherit that byte but not the
@@ -193,7 +221,13 @@ def _listen(address: str, port: int) -> int:
     """
     family = net.AF_INET6 if ":" in address else net.AF_INET
     where = net.getaddrinfo(None if address == "*" else address, port, family, net.SOCK_STREAM, flags=net.AI_PASSIVE)
-    with net.create_server(where[0][4], family=family, backlog=BACKLOG, dualstack_ipv6=":" in address) as listener:
+    with net.socket(family) as listener:
+        listener.setsockopt(net.SOL_SOCKET, net.SO_REUSEADDR, 1)
+        listener.setsockopt(net.IPPROTO_IP, _IP_FREEBIND, absent_ok)
+        if family == net.AF_INET6:
+            listener.setsockopt(net.IPPROTO_IPV6, net.IPV6_V6ONLY, 0)
+        listener.bind(where[0][4])
+        listener.listen(BACKLOG)
         listener.setblocking(False)
         return listener.detach()
 
@@ -229,7 +263,7 @@ def next_event(monitor: Socket) -> zmq.Event:
     return zmq.Event(int.from_bytes(head[:2], sys.byteorder))
 
 
-def _common(socket: Socket, host: str, keys: KeyPair, traffic: Traffic, handshake_ms: int) -> None:
+def _common(socket: Socket, keys: KeyPair, traffic: Traffic, handshake_ms: int) -> None:
     socket.setsockopt(zmq.AFFINITY, traffic.io_thread)
     socket.setsockopt(zmq.TOS, traffic.tos)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
@@ -248,6 +282,9 @@ def _common(socket: Socket, host: str, keys: KeyPair, traffic: Traffic, handshak
     socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, 1)
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, probes)
     socket.setsockopt(zmq.TCP_MAXRT, (idle + probes) * 1000)
+
+
+def _select_family(socket: Socket, host: str) -> None:
     # Only for IPv6 literals: with this option libzmq resolves `localhost` to ::1, which may have no listener.
     socket.setsockopt(zmq.IPV6, ":" in host)
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import zmq
@@ -58,6 +59,7 @@ class SupervisorLink:
     def send(self, message: FromPrimary) -> bool:
         """Send a message, over a new connection if the old one has brought no answer for too long.
 
+        A copy takes each link, because these messages are repeated anyway, so their order does not matter.
         Returns False if there is no connection: the message is then dropped.
         """
         now = self._clock()
@@ -70,11 +72,12 @@ class SupervisorLink:
             self._unanswered = now
         session, term = self._session_and_term
         self._last = message
-        try:
-            self._socket.send_multipart(encode(message, session=session, term=term, version=self._version), zmq.NOBLOCK)
-        except zmq.Again:
-            return False
-        return True
+        parts, sent = encode(message, session=session, term=term, version=self._version), False
+        with suppress(zmq.Again):
+            for _ in self._endpoint.links:
+                self._socket.send_multipart(parts, zmq.NOBLOCK)
+                sent = True
+        return sent
 
     def receive(self) -> list[Message]:
         """Return the received messages of this session, without blocking.

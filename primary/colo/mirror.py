@@ -11,6 +11,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 
 import zmq
@@ -85,11 +86,9 @@ class MirrorThread:
 
     def _run(self) -> None:
         try:
-            link = self._connect()
-            try:
-                self._serve(link)
-            finally:
-                link.close()
+            while not self._closing:
+                with closing(self._connect()) as link:
+                    self._serve(link)
         except (CheckpointdError, OSError, zmq.ZMQError) as error:
             self.error = str(error)
         except Exception as error:  # a bug in this thread must not end protection
@@ -109,6 +108,8 @@ class MirrorThread:
             now = self._clock()
             if link.socket in ready:  # first, because clients are waiting
                 self._release_acked(link, now)
+            if link.has_moved():  # records in flight are lost, which costs a checkpoint
+                return
             if wake in ready:
                 self._wake.clear()
                 while self._posted:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Final
 
 from checkpointd.primary.preflight.facts import PeerFacts
+from checkpointd.util.errors import WireError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.keys import KeyPair
@@ -23,10 +25,31 @@ REPLY_TIMEOUTS: Final = 26
 def query_secondary(
     context: Context, endpoint: Endpoint, keys: KeyPair, check: CheckRequest, timeout: float = TIMEOUT
 ) -> PeerFacts:
-    """Send `check` to the secondary, and test its bulk port. Raises WireError if the secondary does not reply.
+    """Send `check` over each link, and test its bulk port. Raises WireError if the secondary replies on none.
 
     `timeout`: seconds to connect to each port, in addition to the time that the handshakes take on a slow link.
     """
+    replies: dict[str, PeerFacts] = {}
+    errors: dict[str, WireError] = {}
+    for link in endpoint.links:
+        try:
+            replies[link.host] = _query_link(context, link, keys, check, timeout)
+        except WireError as error:
+            errors[link.host] = error
+    if not replies:
+        raise errors[endpoint.host]
+    best = min(replies.values(), key=lambda facts: facts.bulk_problem is not None)
+    problems = [Problem("link-down", str(error)) for error in errors.values()]
+    for address, facts in replies.items():
+        if facts is not best and facts.bulk_problem:
+            problems.append(facts.bulk_problem)
+        if facts.reply.fence != best.reply.fence:  # the secondary selects the fence by the source address
+            message = f"For a session that starts over {address}, the fence of this host is {facts.reply.fence}."
+            problems.append(Problem("no-fence", message, "List all addresses of this host in its [[fence]] table."))
+    return replace(best, link_problems=tuple(problems))
+
+
+def _query_link(context: Context, endpoint: Endpoint, keys: KeyPair, check: CheckRequest, timeout: float) -> PeerFacts:
     with ExitStack() as stack:
         connection = stack.enter_context(connect(context, endpoint, keys, timeout))
         sent_ns = time.time_ns()

@@ -20,6 +20,7 @@ class PeerFacts:
     clock_ahead_ns: int  # how far its wall clock is ahead of ours
     bulk_problem: Problem | None = None
     shared_link: Problem | None = None  # this host's guests share the replication link
+    link_problems: tuple[Problem, ...] = ()  # of its other addresses
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,7 +52,7 @@ def gather_for_standby(options: PrimaryOptions) -> Facts:
     facts = replace(facts, needs_fence=False)
     if not isinstance(facts.domain, DomainFacts) or not (peer := _standby(options, facts.domain.info.uuid)):
         return replace(facts, config=replace(facts.config, secondary=""))
-    secondary = SecondaryAddress(peer.host, peer.port, peer.bulk_port)
+    secondary = SecondaryAddress(peer.host, peer.port, peer.bulk_port, peer.fallbacks)
     facts = replace(facts, config=replace(facts.config, secondary=str(secondary)))
     return _with_peer(facts, replace(options, secondary=secondary), TIMEOUT, generations, peer.key)
 

@@ -23,6 +23,8 @@ def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
         yield refused("ports", problem.code, problem.message, problem.hint, WireError)
     else:
         yield ok("ports", f"{facts.config.secondary} responds on both ports.")
+    for each in peer.link_problems:
+        yield warning("redundancy", each.code, each.message, each.hint)
     for name, shared in (("link", peer.shared_link), ("peer link", reply.shared_link)):
         if shared:
             yield warning(name, shared.code, shared.message, shared.hint)

@@ -22,8 +22,8 @@ from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.wire.control_client import REOPEN_MS
 from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd, check_digest, seal
+from checkpointd.wire.links import REOPEN_MS
 from checkpointd.wire.messages import EVERYTHING
 
 if TYPE_CHECKING:

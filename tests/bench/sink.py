@@ -81,7 +81,7 @@ def _ours(nbytes: int, keys: KeyStore) -> None:
     context = new_context()
     acceptor = ReplicationServer(
         context,
-        "127.0.0.1",
+        ["127.0.0.1"],
         0,
         0,
         keys,

@@ -23,6 +23,8 @@ from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError,
 from checkpointd.cluster.schema import ClusterState, Desired, Host, Identity
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
+from checkpointd.daemon.options import parse_hosts
+from checkpointd.daemon.units import BadValueError
 from checkpointd.ha import permits
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import HostId, host_id
@@ -56,7 +58,7 @@ class JoinRequest:
     endpoints: tuple[str, ...]  # from etcd.parse_endpoints()
     certificates: Path | None = None
     name: str | None = None
-    address: str | None = None
+    address: str | None = None  # several are separated by commas
     agent_port: int | None = None
     control_port: int | None = None
     bulk_port: int | None = None
@@ -99,7 +101,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
             if _publish(client, snapshot, host):
                 break
         # The local member comes first: it is the one that the loss of another host leaves running.
-        endpoints = sorted(request.endpoints, key=lambda url: urlsplit(url).hostname not in (host.address, name))
+        endpoints = sorted(request.endpoints, key=lambda url: urlsplit(url).hostname not in (*host.addresses, name))
         membership = Membership(
             state_dir=state_dir, host=host.id, name=name, endpoints=tuple(endpoints), cluster_id=snapshot.cluster_id
         )
@@ -113,7 +115,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
             raise
     count = len({*state.hosts, host.id})
     verb = "is already a member" if host.id in state.hosts else "joined"
-    return f"{name} {verb} ({count} host{'s' if count > 1 else ''}), with the address {host.address}."
+    return f"{name} {verb} ({count} host{'s' if count > 1 else ''}), with the address {','.join(host.addresses)}."
 
 
 def _read_certificates(directory: Path | None) -> dict[str, bytes]:
@@ -127,17 +129,13 @@ def _read_certificates(directory: Path | None) -> dict[str, bytes]:
 
 
 def _entry(request: JoinRequest, name: str, key: str, old: Host | None) -> Host:
-    address = request.address or (old.address if old else _local_address(request.endpoints))
-    try:
-        valid = not ipaddress.ip_address(address).is_unspecified
-    except ValueError:
-        valid = bool(re.fullmatch(r"[A-Za-z][A-Za-z0-9.-]{0,252}", address))
-    if not valid:
-        raise UsageError(f"{address!r} is not an IP address or a DNS name of this host. Correct --address.")
+    given = request.address or (",".join(old.addresses) if old else _local_address(request.endpoints))
+    address, *fallbacks = _parse_addresses(given)
     host = Host(
         name=name,
         key=key,
         address=address,
+        fallbacks=tuple(fallbacks),
         agent_port=request.agent_port or (old.agent_port if old else AGENT_PORT),
         control_port=request.control_port or (old.control_port if old else CONTROL_PORT),
         bulk_port=request.bulk_port or (old.bulk_port if old else BULK_PORT),
@@ -146,6 +144,20 @@ def _entry(request: JoinRequest, name: str, key: str, old: Host | None) -> Host:
     if len(_ports(host)) < len(("agent", "control", "bulk")):
         raise UsageError("--agent-port, --control-port and --bulk-port must differ.")
     return host
+
+
+def _parse_addresses(text: str) -> tuple[str, ...]:
+    try:
+        addresses = parse_hosts(text)
+    except BadValueError as error:
+        raise UsageError(f"{error}. Correct --address.") from error
+    try:
+        valid = not ipaddress.ip_address(addresses[0]).is_unspecified
+    except ValueError:
+        valid = bool(re.fullmatch(r"[A-Za-z][A-Za-z0-9.-]{0,252}", addresses[0]))
+    if not valid:
+        raise UsageError(f"{text!r} is not an IP address or a DNS name of this host. Correct --address.")
+    return addresses
 
 
 def _ports(host: Host) -> set[int]:
@@ -175,9 +187,9 @@ def _require_unique(host: Host, state: ClusterState) -> None:
         reinstalled = f"If this host replaces it, run `checkpointd cluster remove {other.name}` on a member first."
         if other.name == host.name:
             raise UsageError(f"The cluster already has a host {host.name}. {reinstalled} Otherwise pass --name.")
-        if other.address == host.address and _ports(other) & _ports(host):
+        if (shared := set(other.addresses) & set(host.addresses)) and _ports(other) & _ports(host):
             raise UsageError(
-                f"{other.name} already has the address {host.address} and its ports. {reinstalled} Otherwise pass "
+                f"{other.name} already has the address {min(shared)} and its ports. {reinstalled} Otherwise pass "
                 "--address."
             )
         if etcd.is_loopback(other.address) != etcd.is_loopback(host.address):

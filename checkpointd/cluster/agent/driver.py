@@ -148,7 +148,7 @@ class Agent(Closing):
             stack.callback(self._signal.close)
             self._client = stack.enter_context(RpcClient(keys, options.timeout_factor))
             self._server = stack.enter_context(
-                RpcServer({**fast, **slow}, keys, host.address, host.agent_port, fast=fast, on_fatal=self._fail)
+                RpcServer({**fast, **slow}, keys, host.addresses, host.agent_port, fast=fast, on_fatal=self._fail)
             )
             self._stack = stack.pop_all()
 

@@ -334,7 +334,7 @@ class LocalHost:
         )
         return {
             **self._common,
-            "listen": host.address,
+            "listen": ",".join(host.addresses),
             "control-port": str(host.control_port),
             "bulk-port": str(host.bulk_port),
             **({} if configured else {"peer-timeout": PEER_TIMEOUT}),
@@ -380,7 +380,11 @@ class LocalHost:
                 self.records.update(uuid, lambda record: record.with_intent(term))
             case a.Adopt(record=record, peer=peer):
                 self._begin_term(uuid, record)
-                address = PeerAddress(peer.address, peer.control_port, peer.key, peer.bulk_port) if peer else None
+                address = (
+                    PeerAddress(peer.address, peer.control_port, peer.key, peer.bulk_port, peer.fallbacks)
+                    if peer
+                    else None
+                )
                 permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address)
             case a.Unmanage():
                 if self.records.load(uuid).arbiter is ArbiterKind.CLUSTER:

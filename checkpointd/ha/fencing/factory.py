@@ -31,7 +31,7 @@ def host_fence(
 ) -> HostFence | None:
     """Return a fence with the target's devices, or else with --fence-command; None if neither is configured."""
     address = normalized_address(target.address)
-    if devices := [device for device in options.fence_devices if device.host == address]:
+    if devices := [device for device in options.fence_devices if address in device.addresses]:
         return DeviceFence(devices, target, options.run_dir, cancelled)
     if options.fence_command is not None:
         return CommandFence(options.fence_command, target, options.fence_check, cancelled)

@@ -92,7 +92,7 @@ class Rig:
             Huge: lambda: "x" * rpc.MESSAGE_MAX,
         }
         server = RpcServer(
-            handlers, self.beta_keys, "127.0.0.1", port, fast={requests.Report}, on_fatal=self.fatal.append
+            handlers, self.beta_keys, ["127.0.0.1"], port, fast={requests.Report}, on_fatal=self.fatal.append
         )
         self.server = self.stack.enter_context(server)
         server.set_hosts([host_of("alpha", self.alpha_keys)])

@@ -153,7 +153,7 @@ from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.device import DeviceFence
 host, options, run_dir = sys.argv[1:]
 target = FenceTarget("uuid", "db", None, host, "a1", alive_ns=0)
-device = FenceDevice(host, "fence_ipmilan", (Path(options),))
+device = FenceDevice((host,), "fence_ipmilan", (Path(options),))
 sys.exit(not DeviceFence([device], target, Path(run_dir)).fence(60).fenced)
 """
 

@@ -200,7 +200,7 @@ def test_port_in_use_raises_and_leaks_nothing(rig: Rig) -> None:
     with pytest.raises(WireError, match=f"127.0.0.1:{used}"):
         ReplicationServer(
             context,
-            "127.0.0.1",
+            ["127.0.0.1"],
             0,
             used,
             rig.secondary_keys,

@@ -49,7 +49,8 @@ class PartitionedPair(Deployment):
         for machine in self.machines:  # the other host reaches the BMC over its link to the clients
             device = self._bmcs[machine.name].device(machine.link, ip=GATEWAY)
             tables.append(
-                f'[[fence]]\nhost = "{device.host}"\nagent = "{device.agent}"\noptions = "{device.options[0]}"\n'
+                f'[[fence]]\nhost = "{device.addresses[0]}"\nagent = "{device.agent}"\n'
+                f'options = "{device.options[0]}"\n'
             )
         self._config.write_text("".join(tables))
 

@@ -76,7 +76,7 @@ class Bmc(Closing):
         file = self._directory / f"options-{self._files}"
         file.touch(0o600)
         file.write_text("".join(f"{name}={value}\n" for name, value in options.items()))
-        return FenceDevice(host, AGENT, (file,))
+        return FenceDevice((host,), AGENT, (file,))
 
     @property
     def requests(self) -> list[str]:

@@ -27,7 +27,7 @@ def serve(keys: Path) -> None:
     store = KeyStore(keys)
     context = new_context()
     authenticator = Authenticator(context, store, on_fatal=print)
-    socket = router(context, "127.0.0.1", 0, store.own(), TRAFFIC)
+    socket = router(context, ["127.0.0.1"], 0, store.own(), TRAFFIC)
     report(bound_port(socket))
     callers = set()
     while True:

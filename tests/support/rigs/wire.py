@@ -59,7 +59,7 @@ class Secondary:
         self.ticks = 0
         self.server = ReplicationServer(
             context,
-            "127.0.0.1",
+            ["127.0.0.1"],
             0,
             0,
             keys,

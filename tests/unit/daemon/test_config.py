@@ -332,7 +332,7 @@ def test_ipv6_address_with_port_requires_brackets() -> None:
 
 @pytest.mark.parametrize("text", ["::1", "[::1]"])
 def test_listen_address_accepts_brackets(text: str) -> None:
-    assert secondary("--listen", text).listen == "::1"
+    assert secondary("--listen", text).listen == ("::1",)
 
 
 def test_metrics_addresses() -> None:

@@ -33,7 +33,7 @@ def test_tables_apply_to_both_roles_by_address(tmp_path: Path) -> None:
     more += TABLE.replace("192.0.2.1", "2001:DB8:0::1")
     primary, secondary = load(tmp_path, f'{TABLE}{more}[secondary]\nfence-command = "custom"\n')
     assert primary.fence_devices == secondary.fence_devices
-    assert primary.fence_devices[1] == FenceDevice("192.0.2.1", "fence_apc", (Path("/etc/left"), Path("/etc/right")))
+    assert primary.fence_devices[1] == FenceDevice(("192.0.2.1",), "fence_apc", (Path("/etc/left"), Path("/etc/right")))
     addresses = ("192.0.2.1", "::ffff:192.0.2.1", "2001:db8::1", "192.0.2.9")
     targets = [FenceTarget("uuid", "web", 4, address, "a1") for address in addresses]
     both = "fence_ipmilan, then fence_apc"
@@ -68,7 +68,7 @@ def fence(tmp_path: Path, script: str, text: str = f"password={PASSWORD}\n", act
     agent.chmod(0o700)
     file.touch(0o600)
     file.write_text(text)
-    return DeviceFence([FenceDevice(TARGET.address, str(agent), (file,))], TARGET, tmp_path / "run")
+    return DeviceFence([FenceDevice((TARGET.address,), str(agent), (file,))], TARGET, tmp_path / "run")
 
 
 def test_password_is_only_in_the_input_and_is_redacted(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ KEYS = KeyPair(*zmq.curve_keypair())
 def listen(address: str, port: int, traffic: Traffic = CONTROL) -> None:
     context = new_context()
     try:
-        router(context, address, port, KEYS, traffic).close()
+        router(context, [address], port, KEYS, traffic).close()
     finally:
         context.term()
 

@@ -383,7 +383,7 @@ def _final_message(line: dict[str, str]) -> messages.End | messages.Invalidate |
 
 def _connect(context: Context, peer: dict[str, Any]) -> SupervisorLink:
     """Connect to the secondary that a "peer" line describes."""
-    endpoint = Endpoint(peer["host"], peer["key"].encode(), peer["port"])
+    endpoint = Endpoint(peer["host"], peer["key"].encode(), peer["port"], fallbacks=tuple(peer["fallbacks"]))
     keys = KeyPair(peer["public"].encode(), peer["secret"].encode())
     return SupervisorLink(context, endpoint, keys, session=peer["session"], term=peer["term"])
 

@@ -226,6 +226,7 @@ def _peer_line(peer: PeerEndpoint) -> dict[str, Any]:
             "term": peer.term,
             "arbiter": peer.arbiter,
             "host": peer.endpoint.host,
+            "fallbacks": peer.endpoint.fallbacks,
             "port": peer.endpoint.control_port,
             "key": peer.endpoint.key.decode("ascii"),
             "public": peer.keys.public.decode("ascii"),

@@ -46,7 +46,7 @@ class Member:
             requests.CachedState: self._copy,
             requests.Wake: lambda caller: None,
         }
-        self.agent = stack.enter_context(RpcServer(handlers, keys, "127.0.0.1", 0, on_fatal=pytest.fail))  # type: ignore[arg-type]
+        self.agent = stack.enter_context(RpcServer(handlers, keys, ["127.0.0.1"], 0, on_fatal=pytest.fail))  # type: ignore[arg-type]
         self.host = replace(
             example_host(directory.name, 1), key=keys.public.decode(), address="127.0.0.1", agent_port=self.agent.port
         )

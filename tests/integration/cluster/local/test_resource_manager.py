@@ -322,7 +322,7 @@ def test_configured_peer_timeout_overrides_cluster_default(tmp_path: Path, text:
     options = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=host, config=config)._secondary_configuration()
     assert (options.peer_timeout, options.listen, options.bulk_port, options.namespace) == (
         timeout * 1e9,
-        "192.0.2.1",
+        ("192.0.2.1",),
         3,
         "a",
     )

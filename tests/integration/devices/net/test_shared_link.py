@@ -42,7 +42,7 @@ def test_connection_at_both_ends_has_priority_only_for_control(traffic: Traffic,
         # An authenticator that never answers keeps the connection open.
         with context.socket(zmq.REP) as zap:
             zap.bind("inproc://zeromq.zap.01")
-            with router(context, "127.0.0.1", 0, keys, traffic) as server:
+            with router(context, ["127.0.0.1"], 0, keys, traffic) as server:
                 port = bound_port(server)
                 with dealer(context, Endpoint("127.0.0.1", keys.public, port, port), keys, traffic):
                     assert zap.poll(int(TIMEOUT * 1000))
