@@ -135,7 +135,7 @@ class RpcServer(Closing):
     def _receive(self) -> None:
         first, *parts = self._socket.recv_multipart(copy=False)
         route, last = first.bytes, parts[-1]
-        if parts[0].buffer == sockets.PROBE:
+        if parts[0].bytes == sockets.PROBE:
             self._send(route, sockets.PROBE)
             return
         try:

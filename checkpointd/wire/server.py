@@ -201,7 +201,7 @@ class ReplicationServer:
                 route, *parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 return
-            if parts[0].buffer == PROBE:
+            if parts[0].bytes == PROBE:
                 _send(socket, [route.bytes, PROBE])
                 continue
             peer = _peer(route, parts)

@@ -56,7 +56,7 @@ class DeviceFence(HostFence):
         oldest_ns = max(self._target.alive_ns, now_ns - CHECK_VALID_NS)
         result = share(
             self._run_dir,
-            f"{self._devices[0].host}.status",
+            f"{self._devices[0].addresses[0]}.status",
             lambda stored: oldest_ns <= stored.time_ns <= time.monotonic_ns(),
             self._check_devices,
             Deadline.after(CHECK_TIMEOUT, lambda: self._closed),
@@ -74,7 +74,9 @@ class DeviceFence(HostFence):
             return stored.boot_id == target.boot_id and oldest_ns < stored.time_ns <= time.monotonic_ns()
 
         waiting = Deadline.after(timeout * len(self._devices) + STATUS_INTERVAL, self._cancelled)
-        result = share(self._run_dir, f"{self._devices[0].host}.off", usable, lambda: self._power_off(timeout), waiting)
+        result = share(
+            self._run_dir, f"{self._devices[0].addresses[0]}.off", usable, lambda: self._power_off(timeout), waiting
+        )
         if result.problem:
             return FenceResult(False, result.problem.message.removesuffix("."))
         return FenceResult(True, result.proof)
