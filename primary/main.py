@@ -298,6 +298,7 @@ def _protect(
             options,
             domain,
             volumes=opened,
+            attachments=hypervisor.attachments(domain.info),
             record=record,
             stored=stored,
             epochs=EpochAllocator(record.store, info.uuid),

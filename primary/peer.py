@@ -55,16 +55,24 @@ class SecondaryPeer:
     """The primary's view of its secondary. Epoch loop thread only, except receive()."""
 
     def __init__(
-        self, domain: Domain, record: Ownership, links: SecondaryLinks, part_bytes: int, *, colo: bool = False
+        self,
+        domain: Domain,
+        record: Ownership,
+        links: SecondaryLinks,
+        part_bytes: int,
+        *,
+        colo: bool = False,
+        network: messages.ClientNetwork,
     ) -> None:
         """`record`: as at the engine's start. `part_bytes`: the most memory that one part takes on the secondary.
-        `colo`: see Hello.
+        `colo`, `network`: see Hello.
         """
         self._domain = domain
         self._record = record
         self._links = links
         self._part_bytes = part_bytes
         self._colo = colo
+        self._network = network
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
         self.disks_accepted = False  # one of them has described the secondary's volumes
         self._process: HostIdentity | None = None  # the process that accepted the last session
@@ -96,6 +104,7 @@ class SecondaryPeer:
             generations=self._record.generations,
             arbiter=self._record.arbiter,
             colo=self._colo,
+            network=self._network,
         )
 
     def receive(self, session: int, message: messages.Message) -> SessionMessage | None:

@@ -17,14 +17,17 @@ from typing import TYPE_CHECKING, Protocol
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.client_network import ClientNetworkMonitor, uplinked_bridges
 from checkpointd.daemon.config import CHECKPOINT_BUFFERS, PrimaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
+from checkpointd.devices.net.uplink import Attachment
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.checkpointer import Checkpointer
@@ -50,7 +53,7 @@ from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
-from checkpointd.util.fitness import NO_EVIDENCE, OK, Fitness
+from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.control_client import ControlLink
@@ -110,6 +113,7 @@ class PrimaryService:
         domain: Domain,
         *,
         volumes: Mapping[str, OpenVolume],
+        attachments: tuple[Attachment, ...],
         record: EngineRecord,
         stored: Ownership,
         epochs: EpochAllocator,
@@ -135,7 +139,17 @@ class PrimaryService:
             e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | BaseException
         ] = queue.SimpleQueue()
         info, disks = domain.info, domain.disks
-        self._fitness = FitnessMonitor(storage=lambda: OK, state_directory=lambda: OK, client_network=lambda: OK)
+        self._attachments = attachments
+        self._network = messages.ClientNetwork(
+            options.probe_address, uplinked_bridges(attachments), options.secondary.addresses
+        )
+        self._network_monitor = ClientNetworkMonitor(options.run_dir, clock)
+        self._state_probe = state_directory_probe(record.store, clock, full=Condition.UNKNOWN)
+        self._fitness = FitnessMonitor(
+            storage=lambda: OK,
+            state_directory=self._state_probe.evidence,
+            client_network=self._network_monitor.evidence,
+        )
         self._control = ControlLink(
             links.context,
             links.endpoint,
@@ -178,7 +192,9 @@ class PrimaryService:
         disk_bytes = sum(info.disks.values()) if disks else 0
         self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.resync_rate, clock)
         largest_part = part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0)
-        self._peer = SecondaryPeer(domain, stored, links, largest_part, colo=options.mode == "colo")
+        self._peer = SecondaryPeer(
+            domain, stored, links, largest_part, colo=options.mode == "colo", network=self._network
+        )
         self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
@@ -419,6 +435,8 @@ class PrimaryService:
         try:
             if self._machine.state is PrimaryState.HANDED_OVER:
                 self._domain.isolate()  # the earlier engine may have died before it did
+            self._state_probe.start()
+            self._network_monitor.follow(self._attachments, self._network)
             self._sender.start()
             self._control.start()
             if self._triggers is not None:
@@ -733,6 +751,8 @@ class PrimaryService:
         if self._disk_capture is not None:
             self._disk_capture.close()
         self._control.close()
+        self._state_probe.close()
+        self._network_monitor.close()
         self._checkpointer.requeue_all()
         try:
             self._memory.close()

@@ -28,6 +28,7 @@ from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.start_rules import RefusalCode
+from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary import preflight
 from checkpointd.secondary.commands import CommandHandler
@@ -50,6 +51,7 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util.fitness import Condition
 from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
@@ -150,6 +152,7 @@ class SecondaryService:
             clock=clock,
         )
         self._events = EventQueue[ServiceEvent](self._server, self._on_event)
+        self._state_probe = state_directory_probe(hypervisor.records(options.state_dir), clock, full=Condition.FAILED)
         host = Host(
             options=options,
             timeouts=PeerTimeouts(options.peer_timeout, STUCK_NS, tick_ns, options.fence_timeout),
@@ -157,6 +160,7 @@ class SecondaryService:
             domains=self._domains,
             readiness=self._readiness,
             records=self._records,
+            state_directory=self._state_probe.evidence,
             server=self._server,
             budget=self._budget,
             make_fence=make_fence or partial(create_fence, options, hypervisor),
@@ -168,6 +172,7 @@ class SecondaryService:
         with ExitStack() as undo:
             undo.callback(self.close)
             self._guests.load()
+            self._state_probe.start()
             undo.pop_all()
 
     @property
@@ -193,6 +198,7 @@ class SecondaryService:
     def close(self) -> None:
         """Close the server and then all drivers, even if one of them raises. Idempotent."""
         with ExitStack() as stack:
+            stack.callback(self._state_probe.close)
             stack.callback(self._records.close)
             stack.callback(self._guests.close)
             stack.callback(self._server.close)

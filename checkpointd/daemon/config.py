@@ -35,6 +35,7 @@ from checkpointd.daemon.options import (
     size,
     switch,
     text_value,
+    unicast_address,
     uuid_value,
 )
 from checkpointd.util.fence_device import FenceDevice
@@ -215,6 +216,12 @@ class PrimaryOptions(CommonOptions):
         "maximum delay of network output while the secondary is reachable. Beyond it the replica is invalidated, the "
         "output is released, and the guest is unprotected until the resync completes. At least 3 intervals; 0s: no "
         "limit",
+    )
+    probe_address: str | None = setting(
+        unicast_address(),
+        "",
+        "an address in the guest's network, such as its router, that both hosts probe. A host that gets no reply is "
+        "unfit to run the guest. By default only the uplink's carrier is checked",
     )
     fence_delay: int = setting(
         duration("100ms", "1h"),

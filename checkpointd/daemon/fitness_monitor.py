@@ -19,15 +19,29 @@ DEADLINE_NS: Final = 15_000_000_000
 # A test has hung only if this many readings, spread over the deadline, have found it running. So the time in which the
 # whole process was stopped is not attributed to the resource.
 READINGS: Final = 10
+# A result is no longer ok once the next is late by this share of the deadline. So if both hosts hang at the same time,
+# neither is still ok when the other has failed.
+LATE_DIVISOR: Final = 3
+CLOSE_TIMEOUT: Final = 0.2  # s that close() waits for a running test; well below the heartbeat timeout
 
 
 class Probe:
     """Repeats a blocking test on its own thread, and keeps the last result. Thread-safe."""
 
     def __init__(
-        self, name: str, test: Callable[[], Evidence], clock: Callable[[], int], *, interval: float, hung: Evidence
+        self,
+        name: str,
+        test: Callable[[], Evidence],
+        clock: Callable[[], int],
+        *,
+        interval: float,
+        hung: Evidence,
+        finish: Callable[[], None] = lambda: None,
     ) -> None:
-        """`name`: of the thread. `interval`: seconds between two tests. `hung`: the result after DEADLINE_NS."""
+        """`name`: of the thread. `interval`: seconds between two tests. `hung`: the result after DEADLINE_NS.
+        `finish` is called on the thread after the last test.
+        """
+        self._finish = finish
         self._test = test
         self._clock = clock
         self._interval = interval
@@ -44,11 +58,13 @@ class Probe:
         self._thread.start()
 
     def close(self) -> None:
-        """Start no further test. This does not wait for one that is running, because it may hang."""
+        """Start no further test. One that is running is abandoned after CLOSE_TIMEOUT, or at once if it has hung."""
         self._closed.set()
+        if self._thread.is_alive() and (self._running_ns or 0) < DEADLINE_NS:
+            self._thread.join(CLOSE_TIMEOUT)
 
     def evidence(self) -> Evidence:
-        """Return the last result if it is recent. Call this at least once a second."""
+        """Return the last result; an ok one only if it is recent. Call this at least once a second."""
         with self._lock:
             now_ns = self._clock()
             if self._running_ns is not None:
@@ -56,7 +72,8 @@ class Probe:
                 self._read_ns = now_ns
                 if self._running_ns >= DEADLINE_NS:
                     return self._hung
-            return self._result if now_ns - self._result_ns <= self._interval * 1e9 + DEADLINE_NS else UNKNOWN
+            late = now_ns - self._result_ns > self._interval * 1e9 + DEADLINE_NS // LATE_DIVISOR
+            return UNKNOWN if late and self._result.ok else self._result
 
     def _run(self) -> None:
         while not self._closed.is_set():
@@ -68,6 +85,7 @@ class Probe:
                 late = self._running_ns >= DEADLINE_NS
                 self._result, self._result_ns, self._running_ns = self._hung if late else result, self._clock(), None
             self._closed.wait(self._interval)
+        self._finish()
 
     def _test_once(self) -> Evidence:
         try:

@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import ipaddress
 import os
 import re
 import shlex
 import tomllib
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv6Address
 from pathlib import Path
@@ -193,6 +195,19 @@ def switch() -> ValueType:
         return words[text.lower()]
 
     return ValueType("yes|no", parse, toml=bool)
+
+
+def unicast_address() -> ValueType:
+    """The IP address of another machine, without a zone. Parses to its canonical form."""
+
+    def parse(text: str) -> str:
+        with suppress(ValueError):
+            found = ipaddress.ip_address(text)
+            if not (found.is_multicast or found.is_unspecified or found.is_loopback or "%" in text):
+                return str(found)
+        raise BadValueError(f"{text!r} is not the IP address of another machine")
+
+    return ValueType("IP", parse)
 
 
 def text_value(metavar: str, pattern: str, meaning: str) -> ValueType:

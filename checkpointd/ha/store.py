@@ -67,7 +67,7 @@ class OwnershipStore:
         self.namespace = namespace
         # All state of this host's guests is below this directory: their records, and the journals of their disks.
         self.host_dir = state_dir if namespace is None else state_dir / _EMBEDDED / namespace
-        self._directory = self.host_dir / "guests"
+        self.directory = self.host_dir / "guests"
         self._files = files
         self._identify = identify
 
@@ -78,7 +78,7 @@ class OwnershipStore:
 
     def path(self, uuid: str) -> Path:
         """Return the file of a guest's record. Raises StateError if `uuid` is not a UUID."""
-        return self._directory / f"{_canonical(uuid)}{_SUFFIX}"
+        return self.directory / f"{_canonical(uuid)}{_SUFFIX}"
 
     def load(self, uuid: str) -> Ownership:
         """Return a guest's record, or a blank one (term 0) if there never was one. One that was removed or restored has
@@ -113,8 +113,8 @@ class OwnershipStore:
 
     def uuids(self) -> list[str]:
         """Return the UUID of each guest that has a record or has lost it, in order."""
-        lost = filter(_updates, self._directory.glob("*.lock"))
-        return sorted({path.stem for path in (*self._directory.glob(f"*{_SUFFIX}"), *lost)})
+        lost = filter(_updates, self.directory.glob("*.lock"))
+        return sorted({path.stem for path in (*self.directory.glob(f"*{_SUFFIX}"), *lost)})
 
     def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
         """Atomically and durably replace a guest's record by `change` of it, and return the new one. `always`: write it
@@ -139,7 +139,7 @@ class OwnershipStore:
                 if new != old or always:
                     self._put(path, new)
                 else:  # an earlier update may have renamed the file, and failed or died before its last fsync
-                    fsync_directory(self._directory, self._files)
+                    fsync_directory(self.directory, self._files)
         except OSError as error:
             raise StateError(
                 f"{path} cannot be written ({error.strerror}), so the guest's ownership cannot change. Free space "
@@ -150,9 +150,9 @@ class OwnershipStore:
     def sync(self) -> None:
         """Make what load() has returned durable, without waiting for a lock. Raises StateError."""
         try:
-            fsync_directory(self._directory, self._files)
+            fsync_directory(self.directory, self._files)
         except OSError as error:
-            raise StateError(f"{self._directory} cannot be synced: {error.strerror}. Check its file system.") from error
+            raise StateError(f"{self.directory} cannot be synced: {error.strerror}. Check its file system.") from error
 
     def replace_damaged(self, uuid: str) -> None:
         """Replace a guest's record by one with an unknown copy, if it is damaged. Raises StateError and OSError."""
@@ -166,7 +166,7 @@ class OwnershipStore:
     def _put(self, path: Path, record: Ownership) -> None:
         # At least the time, so that the count also grows after the lock file was lost.
         update = max(_updates(path) + 1, time.time_ns())
-        put(self._directory, path.name, lambda fd: _encode(record, self._identify(fd), update), files=self._files)
+        put(self.directory, path.name, lambda fd: _encode(record, self._identify(fd), update), files=self._files)
         HighWaterMark(path.with_suffix(".lock")).write(path.stem, update)
 
     def remove(self, uuid: str) -> None:
@@ -183,7 +183,7 @@ class OwnershipStore:
     @contextmanager
     def _locked(self, record: Path) -> Iterator[None]:
         # One lock for each guest: a stopped process that holds it must not delay the failover of another.
-        make_directory(self._directory)
+        make_directory(self.directory)
         lock = os.open(record.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from checkpointd.devices.net.uplink import Attachment
 from checkpointd.util.domain_info import ArbiterKind, CpuPolicy
 
 # Re-exported for the users of this interface.
@@ -469,6 +470,10 @@ class Hypervisor(Protocol):
 
     def unverified(self, config: str) -> list[str]:
         """List the requirements of the guest that check_can_restore() cannot test. Performs no I/O."""
+        ...
+
+    def attachments(self, info: DomainInfo) -> tuple[Attachment, ...]:
+        """Return how the guest is connected to its clients on this host, or would be after a failover."""
         ...
 
     def require_allowed(self, info: DomainInfo) -> None:

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Protocol, cast
 
+from checkpointd.util import reserve
+
 _TEMPORARY = ".new"
 
 
@@ -27,20 +29,36 @@ REAL: Final = cast("FileSystem", os)
 def put(directory: Path, name: str, data: bytes | Callable[[int], bytes], *, files: FileSystem = REAL) -> None:
     """Replace a file atomically and durably. `data` may be a function of the new file's descriptor. Raises OSError.
 
-    The steps are: write a temporary file, fsync it, rename it over the file, fsync the directory.
+    The steps are: write a temporary file, fsync it, rename it over the file, fsync the directory. On a full file
+    system, the temporary file is taken from the reserved space, if the directory has any.
     """
     path = str(directory / name)
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-    fd = files.open(path + _TEMPORARY, flags, 0o600)
+    truncate = True
+    spares = reserve.supply(Path(path + _TEMPORARY))
+    while True:
+        try:
+            _write(path + _TEMPORARY, data, files, truncate=truncate)
+            break
+        except OSError as error:
+            if error.errno not in reserve.FULL or next(spares, None) is None:
+                raise
+            truncate = False
+    files.replace(path + _TEMPORARY, path)
+    fsync_directory(directory, files)
+
+
+def _write(path: str, data: bytes | Callable[[int], bytes], files: FileSystem, *, truncate: bool) -> None:
+    """Write and sync a file. Without `truncate`, its blocks are overwritten, and only the rest is freed."""
+    fd = files.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | (os.O_TRUNC if truncate else 0), 0o600)
     try:
-        view = data(fd) if callable(data) else data
+        view = content = data(fd) if callable(data) else data
         while view:
             view = view[files.write(fd, view) :]
+        if not truncate:
+            os.ftruncate(fd, len(content))
         files.fsync(fd)
     finally:
         files.close(fd)
-    files.replace(path + _TEMPORARY, path)
-    fsync_directory(directory, files)
 
 
 def remove(directory: Path, name: str) -> None:

@@ -128,6 +128,10 @@ ProblemCode: TypeAlias = (
         "storage-stalled", "peer-storage-stalled", "peer-storage-unusable", "volume-check-timeout", "quiesce-timeout",
         "storage",
     ], "Storage has stalled"]
+    | Annotated[Literal["state-directory-full", "state-directory-failed"], "State directory has failed"]
+    | Annotated[Literal[
+        "uplink-down", "uplink-ambiguous", "vif-detached", "probe-address-unreachable",
+    ], "Client network has failed"]
     | Annotated[Literal[
         "pv-guest", "unsupported-settings", "no-start-gate", "disk-not-replicated", "network-disk",
         "output-not-bufferable", "persistent-grants", "passthrough-device", "colo-needs-pvh",

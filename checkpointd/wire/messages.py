@@ -41,6 +41,7 @@ from checkpointd.util.domain_info import (
     Identifier,
     Uuid,
 )
+from checkpointd.util.fence_device import normalized_address
 from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Evidence, Fitness, Resource
 from checkpointd.util.problem import Problem
 from checkpointd.wire import versions
@@ -169,6 +170,16 @@ _Ranges: TypeAlias = Annotated[
 
 @serializable
 @dataclass(frozen=True, slots=True)
+class ClientNetwork:
+    """What both hosts need, besides the guest's configuration, to probe the network of its clients."""
+
+    probe_address: Annotated[Identifier, Require(normalized_address, "is not an IP address")] | None = None
+    uplinked: Annotated[tuple[Identifier, ...], Length(0, 256)] = ()  # the bridges that have an uplink on the primary
+    replication: Annotated[tuple[Annotated[str, FreeText(256)], ...], Length(0, 16)] = ()  # the hosts of --secondary
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
 class Hello:
     """Opens a session, or resumes it on a new connection."""
 
@@ -183,6 +194,7 @@ class Hello:
     generations: _Generations = ()  # the ancestry of the guest's data, oldest first (ha/ownership.py)
     arbiter: ArbiterKind = ArbiterKind.PAIR  # which has decided `term`
     colo: bool = False  # the primary has --mode colo
+    network: ClientNetwork = ClientNetwork()
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
         return f"Hello({self.info.uuid}, session={self.session:#x}, term={self.term})"

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.client_network import ClientNetworkMonitor
 from checkpointd.daemon.crash_report import EventTrace
 from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
@@ -123,7 +124,10 @@ class GuestDriver:
         )
         self._switchover = SwitchoverResponder(self.machine, host.server)
         self._colo = SecondaryVmDriver(uuid, host, guests, self.machine, worker, jobs, self._connections, metrics)
-        self._fitness = FitnessMonitor(storage=lambda: OK, state_directory=lambda: OK, client_network=lambda: OK)
+        self._network_monitor = ClientNetworkMonitor(host.options.run_dir, clock)
+        self._fitness = FitnessMonitor(
+            storage=lambda: OK, state_directory=host.state_directory, client_network=self._network_monitor.evidence
+        )
         self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall: Problem | None = None  # of the storage, at the last tick
         self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
@@ -647,6 +651,7 @@ class GuestDriver:
             self._digests.cancel()
             self._digests = None
         self._receiver.start_session(hello)
+        self._network_monitor.follow(self._host.hypervisor.attachments(hello.info), hello.network)
         self._liveness.start_session(hello.info.host)
         self._content_request = None
         self._failover.execute(ev.ClearFailoverRecord())  # the guest runs, so an interrupted failover is obsolete
@@ -773,6 +778,7 @@ class GuestDriver:
             self._colo.close()
             self._jobs.disks.close()
             self._monitor.close()
+            self._network_monitor.close()
         self._receiver.reset()
 
     # ------------------------------------------------------------ after an internal error (quarantine.py)
@@ -810,6 +816,7 @@ class GuestDriver:
             self._jobs.disks.close,
             self._worker.disks.sync,  # no tick does until the next driver runs
             self._monitor.close,
+            self._network_monitor.close,
             self._receiver.reset,
             self._worker.budget.release_all,
         ):
@@ -828,6 +835,7 @@ class GuestDriver:
         # A new detector would count as a heartbeat, and prevent the fence for the host's other guests.
         self._liveness.detector = failed._liveness.detector
         self._receiver.has_pages, self._handover_ns = True, failed._handover_ns
+        self._network_monitor.follow(self._host.hypervisor.attachments(hello.info), hello.network)
         self.machine.inherit(failed.machine, record, cause)
 
     def report_restart(self, cause: Problem) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.fitness_monitor import EvidenceSource
 from checkpointd.daemon.history import StateChange
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
@@ -34,6 +35,7 @@ class Host:
     domains: LocalDomains
     readiness: ReadinessCheck
     records: RecordWriter
+    state_directory: EvidenceSource
     server: ReplicationServer
     budget: Budget
     make_fence: Callable[[DomainInfo, str], Fence]  # (guest, primary's address)

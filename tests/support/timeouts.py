@@ -35,6 +35,7 @@ LENGTHENED = {
     "cluster.requests": ("WAKE_TIMEOUT",),
     "cluster.store": ("COMMAND_PATIENCE",),
     "daemon.control": ("REQUEST_TIMEOUT",),
+    "daemon.fitness_monitor": ("CLOSE_TIMEOUT",),
     "daemon.history": ("CLOSE_TIMEOUT",),
     "daemon.http": ("REQUEST_TIMEOUT",),
     "daemon.logs": ("CLOSE_TIMEOUT",),

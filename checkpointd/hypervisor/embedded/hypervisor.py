@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon import paths
 from checkpointd.devices.block import open_volume
 from checkpointd.devices.block.open_volume import OpenVolume
+from checkpointd.devices.net.uplink import Attachment, Routed
 from checkpointd.ha.failover_log import FailoverLog, lost
 from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.ha.store import OwnershipStore
@@ -46,6 +47,7 @@ from checkpointd.util.check_result import CheckResult, ok
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
+from checkpointd.wire.sockets import is_loopback
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.overlay import DiskOverlay
@@ -336,6 +338,10 @@ class EmbeddedHypervisor:
 
     def unverified(self, config: str) -> list[str]:
         return []
+
+    def attachments(self, info: DomainInfo) -> tuple[Attachment, ...]:
+        host = str(info.config.get("address", "")).rpartition(":")[0].strip("[]")
+        return () if is_loopback(host or "localhost") else (Routed(address=host),)
 
     def require_allowed(self, info: DomainInfo) -> None:
         """Do nothing: an embedded guest names no programs and no paths."""

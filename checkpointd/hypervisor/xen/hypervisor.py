@@ -14,6 +14,7 @@ from typing import Any, Final
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net.checks import check_host
+from checkpointd.devices.net.uplink import Attachment
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import (
@@ -47,7 +48,7 @@ from checkpointd.util.check_result import CheckResult
 from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import CheckpointdError, HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import HostIdentity, machine_boot
+from checkpointd.util.proc import HostIdentity, is_this_boot, machine_boot
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
@@ -290,6 +291,10 @@ class XenHypervisor:
 
     def unverified(self, config: str) -> list[str]:
         return requirements.unverified(config)
+
+    def attachments(self, info: DomainInfo) -> tuple[Attachment, ...]:
+        domid = info.domid if is_this_boot(info.host.boot_id) else None
+        return requirements.attachments(info.restore_config, domid)
 
     def require_allowed(self, info: DomainInfo) -> None:
         config = with_name(str(info.config.get("xl", "")), info.name)

@@ -455,6 +455,7 @@ class Engine:
                 ),
                 Tapped(domain, self._table.address if tap else domain.table, info or domain.info),
                 volumes=opened,
+                attachments=(),
                 record=EngineRecord(records, domain.info, PairOwnerArbiter()),
                 stored=record,
                 epochs=EpochAllocator(records, guest.info.uuid),

@@ -124,6 +124,9 @@ class FakeHypervisor:
     def check_can_restore(self, config: str) -> Problem | None:
         return Problem("requirements-missing", self.problem) if self.problem else None
 
+    def attachments(self, info: DomainInfo) -> tuple[()]:
+        return ()
+
     def require_allowed(self, info: DomainInfo) -> None:
         pass
 

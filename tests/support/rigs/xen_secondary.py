@@ -59,6 +59,9 @@ class FakeXen:
     def check_can_restore(self, config: str) -> Problem | None:
         return requirements.check_can_restore(config)
 
+    def attachments(self, info: DomainInfo) -> tuple[()]:
+        return ()
+
     def require_allowed(self, info: DomainInfo) -> None:
         permissions.require_allowed(str(info.config["xl"]), (), info.disks)
 

@@ -24,6 +24,7 @@ from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net.isolated_port import IsolatedPort
 from checkpointd.devices.net.packets import Packet, parse_ethernet
+from checkpointd.devices.net.topology import LinkEvents
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.promotion import VmHost
@@ -32,7 +33,7 @@ from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.lib import Xenstore
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
 from checkpointd.hypervisor.xen.devices.attached import devices_of
-from checkpointd.hypervisor.xen.devices.vifs import LinkEvents, is_connected
+from checkpointd.hypervisor.xen.devices.vifs import is_connected
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
 from checkpointd.hypervisor.xen.toolstack.lifecycle import TOOLSTACK_TIMEOUT

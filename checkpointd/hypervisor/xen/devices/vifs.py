@@ -10,24 +10,21 @@ runs, and removes it when the PV drivers unplug the NIC. It is buffered like a v
 
 from __future__ import annotations
 
-import errno
 import re
 import socket
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from checkpointd.devices.net import state
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.devices.net.checks import InterfaceProblems, check_interfaces, policer_bursts
+from checkpointd.devices.net.topology import LinkEvents
 from checkpointd.hypervisor.xen.devices.attached import EMULATED, NETWORK, Device, interfaces
 from checkpointd.util.errors import HypervisorError, NativeError
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.base import DomainInfo
-
-RTMGRP_LINK, RTMGRP_TC = 1, 8  # linux/rtnetlink.h: link and tc filter events
-NETLINK_READ_SIZE: Final = 1 << 16  # bytes; the content of the events is ignored
 
 
 def vifs_among(domid: int, devices: Iterable[Device], present: Iterable[str]) -> list[str]:
@@ -65,38 +62,6 @@ def is_connected(vif: str) -> bool:
         return (link / "carrier").read_bytes() == b"1\n" and (link / "operstate").read_bytes() == b"up\n"
     except OSError:  # it is down or gone
         return False
-
-
-class LinkEvents:
-    """A descriptor that becomes readable when any link or tc filter changes."""
-
-    def __init__(self) -> None:
-        """Raises OSError."""
-        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
-        try:
-            self._socket.bind((0, RTMGRP_LINK | RTMGRP_TC))
-        except OSError:
-            self._socket.close()
-            raise
-
-    def fileno(self) -> int:
-        return self._socket.fileno()
-
-    def clear(self) -> bool:
-        """Make the descriptor unreadable, and return whether anything has changed. Raises OSError."""
-        changed = False
-        while True:
-            try:
-                self._socket.recv(NETLINK_READ_SIZE)
-            except BlockingIOError:
-                return changed
-            except OSError as error:
-                if error.errno != errno.ENOBUFS:  # lost events are harmless, because the caller rescans
-                    raise
-            changed = True
-
-    def close(self) -> None:
-        self._socket.close()
 
 
 class GuestNetwork:

@@ -22,11 +22,13 @@ import shutil
 import socket
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from checkpointd.devices.net.uplink import Attachment, Bridged, Routed
 from checkpointd.hypervisor.xen.toolstack import permissions
 from checkpointd.hypervisor.xen.toolstack.installation import XenPaths, installed
 from checkpointd.hypervisor.xen.toolstack.xl import TIMEOUT, run, vif_script
@@ -97,6 +99,24 @@ def slow_bridges(config: str, root: str = "/") -> list[str]:
         return sorted(name for name in bridges if _number(_bridge(name, Path(root)) / "bridge/stp_state"))
     except (ValueError, TypeError, AttributeError, RecursionError):
         return []
+
+
+def attachments(config: str, domid: int | None) -> tuple[Attachment, ...]:
+    """Return how the guest's vifs reach the network. `domid`: None unless it runs on this host. Nothing is known about
+    a vif in a driver domain, or with a custom script.
+    """
+    found: list[Attachment] = []
+    with suppress(ValueError, TypeError, AttributeError, RecursionError):  # requirements_of() reports these
+        for number, nic in enumerate(json.loads(config).get("nics", ())):
+            vif = "" if domid is None else str(nic.get("ifname") or f"vif{domid}.{nic.get('devid', number)}")
+            match None if _driver_domain(nic) else vif_script(nic):
+                case "vif-bridge":
+                    found.append(Bridged(_bridge_name(nic), vif))
+                case "vif-openvswitch" | "vif-openvswitch-checkpointd":
+                    found.append(Bridged(_ovs_bridge_name(nic), vif))
+                case "vif-route" | "vif-nat":
+                    found.append(Routed(str(nic.get("gatewaydev") or "")))
+    return tuple(found)
 
 
 def requirements_of(config: str, root: Path | None = None) -> list[Requirement]:
@@ -211,7 +231,7 @@ def _nics(fields: Fields, root: Path | None) -> Iterator[Requirement]:
                 yield Requirement(f"bridge {bridge}", partial(_has_bridge, bridge))
                 yield Requirement(f"link state up on bridge {bridge}", partial(_is_not_down, bridge))
             case "vif-openvswitch" | "vif-openvswitch-checkpointd":
-                name = re.split(r"[.:]", bridge)[0]  # BRIDGE[.TAG][:TRUNK...]
+                name = _ovs_bridge_name(nic)
                 yield Requirement(f"Open vSwitch bridge {name}", partial(_has_ovs_bridge, name))
             case _:
                 yield Requirement(f"hotplug script {script} connects vif {number}")
@@ -276,6 +296,10 @@ def _is_qdisk(disk: Fields) -> bool:
     """Return whether QEMU in dom0 serves a disk. Without a backend, libxl chooses blkback for raw images only."""
     by_format = disk.get("format", "raw") != "raw" and not disk.get("backend")
     return (disk.get("backend") == "qdisk" or by_format) and not _driver_domain(disk)
+
+
+def _ovs_bridge_name(nic: Fields) -> str:
+    return re.split(r"[.:]", _bridge_name(nic))[0]  # BRIDGE[.TAG][:TRUNK...]
 
 
 def _bridge_name(nic: Fields) -> str:

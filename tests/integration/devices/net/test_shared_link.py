@@ -10,7 +10,8 @@ from contextlib import suppress
 import pytest
 import zmq
 
-from checkpointd.devices.net.shared_link import Interface, check, sharing
+from checkpointd.devices.net.shared_link import check, sharing
+from checkpointd.devices.net.topology import Interface
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, bound_port, dealer, new_context, router

@@ -1,0 +1,97 @@
+"""Tests that this host could store an ownership record now, and maintains the space that is reserved for that.
+
+A protected guest needs no record for hours. Without this test, only the recovery from another fault would find one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from checkpointd.daemon.fitness_monitor import Probe
+from checkpointd.devices.block.statx import file_id
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util import reserve
+from checkpointd.util.atomic import make_directory
+from checkpointd.util.fitness import OK, Condition, Evidence
+from checkpointd.util.problem import Problem
+
+INTERVAL: Final = 2.0  # s; each test costs one flush of the disk
+SPARES_PER_GUEST: Final = 16  # the loss of a standby and the change to the next take about half as many writes
+MIN_SPARES: Final = 4  # with fewer, an owner might not be able to unblock its guest's output
+_BLOCK: Final = b"\xff" * 4096  # too large to be stored in the inode
+_PROCESS_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # no evidence about the directory
+
+
+def state_directory_probe(records: OwnershipStore, clock: Callable[[], int], *, full: Condition) -> Probe:
+    """Return a probe that is not started yet. `full`: see StateDirectoryTest."""
+    hung = _failed(records.state_dir, "does not complete a write")
+    return Probe("state-directory", StateDirectoryTest(records, full), clock, interval=INTERVAL, hung=hung)
+
+
+class StateDirectoryTest:
+    """Each call creates, writes and syncs a file beside the records. It blocks while their file system does."""
+
+    def __init__(self, records: OwnershipStore, full: Condition) -> None:
+        """`full`: the condition while only reserved space is left. That suffices to keep running a guest, but not to
+        receive one.
+        """
+        self._records = records
+        self._root = records.state_dir
+        self._full = full
+        self._identity: tuple[int, str] | None = None  # of the state directory, at the first test
+        self._directory = self._root  # that of the records, once it has existed
+
+    def __call__(self) -> Evidence:
+        try:
+            if self._is_replaced():
+                hint = "Mount the original file system again, or restart checkpointd's daemons on that host."
+                return _failed(self._root, "was unmounted or replaced", hint)
+            self._write()
+        except OSError as error:
+            if error.errno in _PROCESS_ERRORS:
+                raise
+            if error.errno in reserve.FULL:
+                return self._when_full()
+            return _failed(self._directory, f"cannot be written ({error.strerror})")
+        return OK
+
+    def _is_replaced(self) -> bool:
+        if self._identity is None:
+            make_directory(self._root)
+        fd = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            identity = os.fstat(fd).st_dev, file_id(fd)
+        finally:
+            os.close(fd)
+        self._identity = self._identity or identity
+        return identity != self._identity
+
+    def _write(self) -> None:
+        if self._records.directory.exists():
+            self._directory = self._records.directory
+        guests = sum(name.endswith(".json") for name in os.listdir(self._directory))
+        reserve.refill(self._root, SPARES_PER_GUEST * max(2, guests))
+        with tempfile.TemporaryFile(dir=self._directory) as file:
+            file.write(_BLOCK)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def _when_full(self) -> Evidence:
+        usable = len(reserve.spares(self._root)) >= MIN_SPARES
+        problem = Problem(
+            "state-directory-full",
+            f"The file system of the state directory {self._root} has no free space or no free inodes. "
+            + ("Only the space that is reserved for records is left." if usable else "Its reserved space is used up."),
+            f"Free some space there. See `df {self._root}` and `df -i {self._root}`.",
+        )
+        return Evidence(self._full if usable else Condition.FAILED, problem)
+
+
+def _failed(directory: Path, cause: str, hint: str = "Check its file system with `findmnt` and `dmesg`.") -> Evidence:
+    message = f"The state directory {directory} {cause}, so its host cannot record a change of ownership."
+    return Evidence.of(Problem("state-directory-failed", message, hint))

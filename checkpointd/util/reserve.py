@@ -1,0 +1,59 @@
+"""Spare files with which atomic.put() succeeds on a full file system (docs/design/fitness.md, "Reserved space").
+
+A spare file is renamed and overwritten, not deleted: the program that has filled the disk would take any freed space.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+DIRECTORY: Final = "reserved-space"
+SPARE_BYTES: Final = 16 << 10  # a record has a few KiB
+FULL: Final = (errno.ENOSPC, errno.EDQUOT)  # no blocks, no inodes, or no quota
+
+
+def spares(root: Path) -> list[Path]:
+    """Return the spare files for the directories below `root`. Those of another user are ignored."""
+    directory = root / DIRECTORY
+    with suppress(OSError):
+        if directory.lstat().st_uid == os.geteuid():
+            return [each for each in directory.iterdir() if each.name.isdecimal()]
+    return []
+
+
+def refill(root: Path, count: int) -> None:
+    """Create the missing ones of `count` spare files, unless another process is doing so. Raises OSError."""
+    directory = root / DIRECTORY
+    directory.mkdir(mode=0o700, exist_ok=True)
+    lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        with suppress(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for name in set(map(str, range(count))).difference(os.listdir(lock)):
+                with open(directory / "new", "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+                    file.write(os.urandom(SPARE_BYTES))  # a compressing file system would allocate nothing for zeros
+                (directory / "new").rename(directory / name)
+    finally:
+        os.close(lock)
+
+
+def supply(path: Path) -> Iterator[Path]:
+    """Move one spare file after another to `path`, and yield its old name. Each move frees the space of the previous
+    file, for content that is larger than one of them.
+    """
+    for spare in next(filter(None, map(spares, path.absolute().parents)), ()):
+        try:
+            if spare.stat().st_nlink > 1:  # overwriting it would change a backup
+                continue
+            spare.rename(path)
+        except OSError as error:
+            if error.errno not in FULL:  # another process has taken it, or it is on another file system
+                continue
+            spare.unlink(missing_ok=True)  # the directory needs a block for the new name
+        yield spare

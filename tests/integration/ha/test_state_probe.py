@@ -1,0 +1,99 @@
+"""The probe of the state directory, and its reserved space, on a real file system."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import Mock
+from uuid import uuid4
+
+import pytest
+
+from checkpointd.ha.state_probe import StateDirectoryTest
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util import atomic, reserve
+from checkpointd.util.errors import StateError
+from checkpointd.util.fitness import OK, Condition
+
+GUEST = "11111111-1111-4111-8111-111111111111"
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[OwnershipStore]:
+    mount = ("mount", "--mkdir", "-t", "tmpfs", "-o", "size=1M,nr_inodes=64", "state", tmp_path / "state")
+    if subprocess.run(mount, check=False).returncode:
+        pytest.skip("needs root, to mount a file system")
+    made = OwnershipStore(tmp_path / "state")
+    made.reserve_epochs(GUEST)
+    yield made
+    subprocess.run(("umount", "--quiet", made.state_dir), check=False)
+
+
+@pytest.fixture
+def probe(store: OwnershipStore) -> StateDirectoryTest:
+    made = StateDirectoryTest(store, Condition.UNKNOWN)
+    assert made() == OK
+    return made
+
+
+def fill(directory: Path, size: int) -> None:
+    """Use up all blocks, or with empty files all inodes."""
+    with suppress(OSError):
+        while True:
+            (directory / f"filler-{uuid4()}").write_bytes(bytes(size))
+
+
+@pytest.mark.parametrize("size", [1 << 20, 0], ids=["blocks", "inodes"])
+def test_full_file_system_stores_records_until_reserve_is_used_up(
+    store: OwnershipStore, probe: StateDirectoryTest, size: int
+) -> None:
+    def open_after_other_writer(path: str, flags: int, mode: int = 0o777) -> int:
+        fill(store.state_dir, size)
+        return os.open(path, flags, mode)
+
+    fill(store.state_dir, size)
+    assert probe().condition is Condition.UNKNOWN
+    assert "no free space" in str(probe().problem)
+    assert StateDirectoryTest(store, Condition.FAILED)().failed
+    racing = OwnershipStore(store.state_dir, files=Mock(wraps=os, open=open_after_other_writer))
+    for _ in reserve.spares(store.state_dir):
+        assert racing.update(GUEST, lambda old: old, always=True) == store.load(GUEST)
+    assert probe().failed
+    with pytest.raises(StateError, match="No space left"):
+        racing.reserve_epochs(GUEST)
+    for filler in store.state_dir.glob("filler-*"):
+        filler.unlink()
+    assert probe() == OK
+    assert len(reserve.spares(store.state_dir)) == 32
+
+
+@pytest.mark.usefixtures("probe")
+def test_full_file_system_stores_file_larger_than_a_spare(store: OwnershipStore) -> None:
+    fill(store.state_dir, 1 << 20)
+    atomic.put(store.directory, "large", content := os.urandom(5 * reserve.SPARE_BYTES + 1))
+    assert (store.directory / "large").read_bytes() == content
+
+
+@pytest.mark.parametrize(("command", "cause"), [("mount -o remount,ro", "Read-only"), ("umount", "was unmounted")])
+def test_changed_mount_has_failed(store: OwnershipStore, probe: StateDirectoryTest, command: str, cause: str) -> None:
+    subprocess.run((*command.split(), store.state_dir), check=True)
+    assert probe().failed
+    assert cause in str(probe().problem)
+
+
+def test_deleted_records_have_failed(store: OwnershipStore, probe: StateDirectoryTest) -> None:
+    shutil.rmtree(store.directory)
+    assert probe().failed
+
+
+def test_failed_flush_counts_but_lack_of_descriptors_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    test = StateDirectoryTest(OwnershipStore(tmp_path), Condition.FAILED)
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=[OSError(errno.EIO, "I/O"), OSError(errno.EMFILE, "Too many")]))
+    assert test().failed
+    with pytest.raises(OSError, match="Too many"):
+        test()
