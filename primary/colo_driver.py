@@ -200,7 +200,7 @@ class ColoDriver:
 
     def _obstacle(self) -> Problem | None:
         machine = self._machine
-        if machine.switching:
+        if machine.needs_last_checkpoint or machine.guest_stopped:
             return problems.SWITCHOVER
         # A checkpoint that cannot close an output epoch would not cover all that the secondary VM matches.
         if self._output.table is None or self._output.depth < machine.policy.arenas:

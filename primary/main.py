@@ -19,6 +19,7 @@ from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.ha import start_gate
+from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
@@ -266,7 +267,8 @@ def _protect(
         stack.callback(domain.close)
         before = record.load()
         replicated = before.replicated  # an earlier engine did not shut down cleanly
-        handed_over = before.handed_over if before.domain == identity_of(info) else 0
+        handover = HandoverFile(record.store, options.run_dir, info.uuid).pending(before)
+        handed_over = handover is not None and handover.domain == identity_of(info)
         if replicated and before.domain != identity_of(info):
             # This domain has bypassed the start gate, and the secondary may still promote an earlier one. Buffer output
             # until the secondary reports that it has no replica.

@@ -170,4 +170,5 @@ class SecondaryPeer:
             has_image=message.has_image,
             last_epoch=message.last_epoch,
             has_replica=message.replica_epoch is not None,
+            replica_epoch=message.replica_epoch,
         )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 from checkpointd.ha import permits
@@ -35,10 +34,6 @@ class EngineRecord:
     def update(self, change: Callable[[Ownership], Ownership]) -> Ownership:
         """Store a change durably, and return the new record."""
         return self.store.update(self._info.uuid, lambda old: change(self._checked(old)))
-
-    def store_handover(self, epoch: int) -> None:
-        """Store the last epoch of a switchover. 0 removes it."""
-        self.update(lambda old: replace(old, handed_over=epoch))
 
     def store_split_brain(self, problem: Problem) -> None:
         self.update(lambda old: old.diverged(problem))

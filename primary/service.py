@@ -25,6 +25,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
 from checkpointd.devices.net.uplink import Attachment
+from checkpointd.ha.handovers import HandoverFile, StoredHandover
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.state_probe import state_directory_probe
@@ -55,6 +56,7 @@ from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
 from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Fitness
 from checkpointd.util.problem import Problem
+from checkpointd.util.proc import boot_id
 from checkpointd.wire import messages
 from checkpointd.wire.control_client import ControlLink
 
@@ -132,7 +134,8 @@ class PrimaryService:
         self._domain = domain
         self._record = record
         self._observer = observer
-        self._term = stored.term
+        self._stored = stored
+        self._handover_file = HandoverFile(record.store, options.run_dir, stored.uuid)
         self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
         self._events: queue.SimpleQueue[
@@ -177,6 +180,7 @@ class PrimaryService:
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
         arena_pages = min(options.checkpoint_buffer // PAGE_SIZE, info.nr_pfns)
+        handover = self._handover_file.pending(stored)
         self._machine = PrimaryMachine(
             primary_policy(options, domain, arena_pages),
             record.arbiter,
@@ -186,7 +190,8 @@ class PrimaryService:
             replicated=replicated,
             unprotected=unprotected,
             term=stored.term,
-            handed_over=stored.handed_over,
+            handed_over=handover and e.SendHandover(handover.epoch, handover.fault),
+            last_yield=stored.yield_since_boot(boot_id()),
         )
         metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
@@ -369,7 +374,7 @@ class PrimaryService:
             reason=machine.reason,
             not_ready=self._readiness(since, colo),
             peer=options.secondary.host,
-            term=self._term,
+            term=self._stored.term,
             epoch=machine.epoch,
             acked_epoch=machine.acked_epoch,
             committed_epoch=self._stats.committed,
@@ -381,6 +386,7 @@ class PrimaryService:
             switching=machine.switching,
             protocol=self._control.version,
             switchover_problem=machine.switchover_problem,
+            yield_obstacle=obstacle.for_guest(info.name) if (obstacle := machine.yield_obstacle) else None,
             peer_lost=machine.peer_lost,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
@@ -584,23 +590,25 @@ class PrimaryService:
                 self._fencer.start()
             case e.PauseGuest():
                 self._domain.pause()
-            case e.SendSwitchoverRequest() if self._colo and not self._colo.has_left:
+            case e.SendSwitchoverRequest() if (
+                self._machine.needs_last_checkpoint and self._colo and not self._colo.has_left
+            ):
                 pass  # the secondary VM must go first; the state machine repeats the request
             case e.SendSwitchoverRequest():
                 self._control.send(messages.SwitchoverRequest())
             case e.ResumeGuest():
                 self._unless_ended(self._checkpointer.resume)
-            case e.StoreHandover(epoch):
-                return self._hand_over(epoch)
-            case e.SendHandover(epoch):
-                self._control.send(messages.Handover(epoch, self._domain.info.uuid))
+            case e.StoreHandover():
+                return self._hand_over(step)
+            case e.SendHandover(epoch, fault):
+                self._control.send(messages.Handover.of(epoch, self._domain.info.uuid, fault))
                 failpoints.point("primary.after-handover")
             case e.UnpauseGuest() if self._domain.ended() is None:
                 self._checkpointer.resume()
                 self._domain.unpause()
                 failpoints.point("primary.after-unpause")
             case e.ClearHandover():
-                self._record.store_handover(0)
+                self._handover_file.clear()
             case e.SwitchoverFailed(problem):
                 log.error("%s", problem)
                 self._metrics.switchover_failed()
@@ -615,16 +623,17 @@ class PrimaryService:
                 self._exit_status = replace(status, guest=self._domain.ended())
         return None
 
-    def _hand_over(self, epoch: int) -> e.PrimaryEvent:
+    def _hand_over(self, step: e.StoreHandover) -> e.PrimaryEvent:
+        stored = self._stored
         try:
             failpoints.point("primary.before-handover")
-            self._record.store_handover(epoch)
-        except (StateError, OwnershipError, failpoints.InjectedFault) as error:
+            self._handover_file.store(StoredHandover(stored.domain, stored.generations, step.epoch, step.fault))
+        except (StateError, failpoints.InjectedFault) as error:
             return e.HandoverNotStored(problems.handover_not_stored(str(error)))
         failpoints.point("primary.handover-stored")
         self._unless_ended(self._domain.isolate)
         failpoints.point("primary.guest-isolated")
-        return e.HandoverStored(epoch)
+        return e.HandoverStored(step.epoch)
 
     def _on_message(self, received: SessionMessage) -> e.PrimaryEvent | None:
         """Pass a message to the component that needs it, and return its event for the state machine, if any."""

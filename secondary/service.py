@@ -281,7 +281,7 @@ class SecondaryService:
                 self._on_start_request(peer, header, message)
         elif isinstance(message, messages.Handover):
             with self._guests.isolating(message.uuid):
-                self._on_handover(peer, header, message.uuid)
+                self._on_handover(peer, header, message)
         elif guest := self._driver_of(peer, header) or self._quarantine_of(peer, header):
             with self._guests.isolating(guest.uuid):
                 guest.on_control(peer, message)
@@ -365,10 +365,11 @@ class SecondaryService:
         else:
             respond(reply)
 
-    def _on_handover(self, peer: Peer, header: Header, uuid: str) -> None:
+    def _on_handover(self, peer: Peer, header: Header, handover: messages.Handover) -> None:
         """Without a reply, the primary keeps its guest paused and repeats the message."""
+        uuid = handover.uuid
         driver = self._guests.drivers.get(uuid)
-        if self._guests.has_quarantined_replica(uuid) or (driver is not None and driver.on_handover(peer, header)):
+        if self._guests.has_quarantined_replica(uuid) or (driver and driver.on_handover(peer, header, handover.fault)):
             return
         reply: messages.HandoverReply | None
         try:

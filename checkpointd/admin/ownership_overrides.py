@@ -18,6 +18,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha import permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
+from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import TRACKED, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import DamagedRecordError, OwnershipStore
@@ -210,7 +211,7 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
             current = current.accepted() if mismatch and not running else current
             return current.standalone(current.override_record().term, inherit=not mismatch)
 
-        if record.handed_over:
+        if HandoverFile(records, run_dir, record.uuid).pending(record):
             report.unverified.append(NOT_RUN_SINCE_HANDOVER)
             if running:  # its output stays blocked until the record has changed
                 running[0].resume(running[1])

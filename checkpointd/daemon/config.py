@@ -229,6 +229,12 @@ class PrimaryOptions(CommonOptions):
         "with --on-peer-loss fence: how long to wait after --peer-timeout. If only the link has failed, the secondary "
         "powers this host off within that time",
     )
+    hold_down: int = setting(
+        duration("1s", "24h"),
+        "5m",
+        "after the guest has moved here from an unfit host: how long until a fault of this host moves it again",
+        advanced=True,
+    )
     suspend_timeout: int = setting(
         duration("10ms", "10m"), "5s", "how long the guest may take to suspend for a checkpoint", advanced=True
     )

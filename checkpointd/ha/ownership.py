@@ -29,6 +29,7 @@ from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermReco
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 from checkpointd.util.errors import OwnershipError
+from checkpointd.util.fitness import Resource
 from checkpointd.util.problem import Problem
 
 # Added to the term when an operator overrides the peer. The peer may take term n + 1 by a failover, so this is 2.
@@ -135,6 +136,15 @@ class FailoverRecord:
         return record.term < self.term
 
 
+@dataclass(frozen=True, slots=True)
+class LastYield:
+    """When an unfit owner has yielded the guest to this host. It starts the hold-down period."""
+
+    resource: Resource  # that had failed there
+    at_ns: int  # by this host's monotonic clock
+    boot_id: str = ""  # for which that clock is valid; set when the claim is stored
+
+
 @serializable
 @dataclass(frozen=True, slots=True)
 class Ownership:
@@ -170,7 +180,7 @@ class Ownership:
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
-    handed_over: int = 0  # the last epoch of a switchover, from which the peer may have started `domain`; 0: none
+    last_yield: LastYield | None = None  # None: this host's last claim had another cause
     unbuffered: bool = False  # output may have left this host before its epoch was acked, unknown to the peer
     colo: bool = False  # in a pair: the peer has protected the guest in COLO mode, and no --mode was given here since
 
@@ -218,6 +228,10 @@ class Ownership:
     def awaits_etcd(self) -> bool:
         """Whether etcd may still apply a claim or a relinquish of this host. Until then its copy must stay as it is."""
         return self.arbiter is ArbiterKind.CLUSTER and (self.has_claim or self.never_ran)
+
+    def yield_since_boot(self, boot_id: str) -> LastYield | None:
+        """Return `last_yield`, unless this host has rebooted since."""
+        return self.last_yield if self.last_yield and self.last_yield.boot_id == boot_id else None
 
     def has_booted_since(self, term: int) -> bool:
         """Return whether the guest has booted here since the failover that began `term`, also after an override."""
@@ -285,7 +299,7 @@ class Ownership:
 
     def superseded(self) -> Ownership:
         """Return the record of a guest that has failed over to the peer."""
-        return replace(self.outdated(), has_replica=False, replicated=True, promoted=False, domain="", handed_over=0)
+        return replace(self.outdated(), has_replica=False, replicated=True, promoted=False, domain="")
 
     # ------------------------------------------------------------ as the secondary
 
@@ -305,7 +319,6 @@ class Ownership:
             peer=PeerAddress(peer),
             colo=colo and self.arbiter is ArbiterKind.PAIR,  # a cluster keeps the mode in etcd
             conflict=None,
-            handed_over=0,
             unbuffered=False,
         )
 
@@ -562,7 +575,7 @@ class Ownership:
             dropped = 1 if generations[0] == origin_of(generations) else 0
             generations = generations[:dropped] + generations[dropped + 1 :]
         record = self if self.is_owner else self._with_roles(self.host, None)
-        return replace(record, copy=Copy.CURRENT, generations=generations, since=time.time(), handed_over=0)
+        return replace(record, copy=Copy.CURRENT, generations=generations, since=time.time())
 
     def _relabel(self, old: tuple[VolumeContent, ...], new: VolumeContent) -> tuple[VolumeRecord, ...]:
         return tuple(replace(volume, content=new) if volume.content in old else volume for volume in self.volumes)

@@ -59,6 +59,14 @@ OK: Final = Evidence(Condition.OK)
 UNKNOWN: Final = Evidence()
 
 
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A resource that has failed."""
+
+    resource: Resource
+    problem: Problem
+
+
 @serializable
 @dataclass(frozen=True, slots=True)
 class Fitness:
@@ -77,9 +85,15 @@ class Fitness:
         return self.storage.ok and self.state_directory.ok and self.client_network.ok
 
     @property
+    def fault(self) -> Fault | None:
+        """The first resource that has failed."""
+        resources = self.by_resource().items()
+        return next((Fault(name, each.problem) for name, each in resources if each.failed and each.problem), None)
+
+    @property
     def failure(self) -> Problem | None:
         """The problem of the first resource that has failed."""
-        return next((each.problem for each in self.by_resource().values() if each.failed), None)
+        return fault.problem if (fault := self.fault) else None
 
     @property
     def unknown(self) -> tuple[Resource, ...]:

@@ -42,7 +42,7 @@ from checkpointd.util.domain_info import (
     Uuid,
 )
 from checkpointd.util.fence_device import normalized_address
-from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Evidence, Fitness, Resource
+from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Evidence, Fault, Fitness, Resource
 from checkpointd.util.problem import Problem
 from checkpointd.wire import versions
 from checkpointd.wire.frames import (
@@ -289,6 +289,17 @@ class Handover:
 
     epoch: Positive  # the last one, which the secondary has acknowledged
     uuid: Uuid  # identifies the guest to a secondary that has no session, because it has restarted or failed over
+    # In a yield: what has failed on the primary's host, and how.
+    resource: Resource | None = None
+    problem: _Problem | None = None
+
+    @classmethod
+    def of(cls, epoch: int, uuid: str, fault: Fault | None) -> Handover:
+        return cls(epoch, uuid, fault.resource, fault.problem) if fault else cls(epoch, uuid)
+
+    @property
+    def fault(self) -> Fault | None:
+        return Fault(self.resource, self.problem) if self.resource and self.problem else None
 
 
 @serializable

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.errors import ProtectionLostError
-from checkpointd.util.fitness import Fitness
+from checkpointd.util.fitness import Fault, Fitness
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -36,6 +36,7 @@ class Tick(PrimaryEvent):
     waiting_ns: int = 0  # age of the oldest buffered packet; 0: none is buffered
     lost_ns: int | None = None  # when the connection of the last message ended; None: it is open
     round_trip_ns: int = 0  # of the control link
+    storage_waiting: bool = False  # requests to a volume of this host make no progress, so the guest may not suspend
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +57,7 @@ class HelloAcked(PrimaryEvent):
     has_image: bool  # the secondary has pages of this guest, so fetching their digests is worthwhile
     has_replica: bool = True  # the secondary has an epoch from which it could run the guest
     last_epoch: int = 0  # the highest epoch number that the secondary has seen; numbering continues above it
+    replica_epoch: int | None = None  # with `has_replica`: that epoch
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +118,15 @@ class WriteLogOverflow(PrimaryEvent):
 @dataclass(frozen=True, slots=True)
 class ReplicaUnreadable(PrimaryEvent):
     """The scrub has found regions that the secondary cannot read. The next disk resync sends them."""
+
+    problem: Problem
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeFailed(PrimaryEvent):
+    """The guest may have received an I/O error from a volume of this host. No staged part reflects it. Result of
+    CaptureDisks, Precopy or Checkpoint, with nothing staged. The driver also repeats it in every iteration of its loop.
+    """
 
     problem: Problem
 
@@ -262,7 +273,7 @@ class HandoverStored(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class HandoverNotStored(PrimaryEvent):
-    """Result of StoreHandover. The guest is suspended, and not paused."""
+    """Result of StoreHandover. The guest is not paused."""
 
     problem: Problem
 
@@ -469,11 +480,12 @@ class ResumeGuest(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class StoreHandover(Instruction):
-    """Store the handover in the ownership record, then pause the guest, so that it stays stopped without this engine.
+    """Store the handover (ha/handovers.py), then pause the guest, so that it stays stopped without this engine.
     Result: HandoverStored or HandoverNotStored.
     """
 
     epoch: int
+    fault: Fault | None = None  # the cause of a yield
 
 
 @dataclass(frozen=True, slots=True)
@@ -481,6 +493,7 @@ class SendHandover(Instruction):
     """Ask the secondary to start the guest. Result: HandoverPending, HandoverCompleted or HandoverDeclined."""
 
     epoch: int
+    fault: Fault | None = None  # the cause of a yield
 
 
 @dataclass(frozen=True, slots=True)
@@ -490,7 +503,7 @@ class UnpauseGuest(Instruction):
 
 @dataclass(frozen=True, slots=True)
 class ClearHandover(Instruction):
-    """Remove the handover from the ownership record."""
+    """Remove the stored handover."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@
     invalidating              connecting    the replica is invalidated; buffering ends
     any before stopping       connecting    the secondary has restarted, or requests a full sync
     protected                 handed-over   the last epoch of a switchover is acked, and the handover is stored
+    syncing, protected        handed-over   this host is unfit, and yields without a last epoch (yield_policy.py)
     handed-over               connecting    the secondary will never start the guest from that epoch
     handed-over               stopped       the guest runs on the secondary, SIGTERM, or an operator's override
     any                       stopping      SIGTERM, the guest ends, or protection is aborted, and a replica may exist
@@ -35,23 +36,25 @@ At most one part is on the wire at a time. The others wait in their arenas.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.ha.owner.arbiter import FailedOver, HandedBack, LaterTerm, OwnerArbiter, OwnerReport, SwitchedOver
-from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, LastYield
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
+from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
 from checkpointd.primary.machine.output_delay import NetworkDiskDetector, OutputDelayLimit
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import READY_TIMEOUT_NS, PendingHandover, PendingSwitchover, SwitchoverStep
+from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util import failpoints
 from checkpointd.util.errors import (
     HostLostError,
@@ -60,7 +63,7 @@ from checkpointd.util.errors import (
     SplitBrainError,
     UnsupportedGuestError,
 )
-from checkpointd.util.fitness import NO_EVIDENCE
+from checkpointd.util.fitness import NO_EVIDENCE, Fault
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -77,27 +80,6 @@ LAST_RETRY_NS = 30_000_000_000
 # ns; time limit for sending the last disk writes of a guest that has ended. They amount to tens of MiB, such as file
 # system journals, which takes seconds on a slow link. A rebooting guest waits meanwhile.
 LAST_WRITES_NS = 30_000_000_000
-
-
-@dataclass(slots=True)
-class PendingInvalidation:
-    """An unconfirmed INVALIDATE, after which buffering ends and a new session starts."""
-
-    request: e.SendInvalidate
-    next_reason: Problem  # the reason of the state `connecting` that follows
-    backoff_ns: int = 0  # delay before the new session's full sync
-    suspend_timed_out: bool = False  # the cause is a guest that did not suspend
-    sent_ns: int = 0  # when the request was last sent
-
-
-@dataclass(slots=True)
-class PendingShutdown:
-    """An unconfirmed final message (INVALIDATE or END), after which the engine exits."""
-
-    request: e.SendInvalidate | e.SendEnd
-    status: ExitStatus  # if the secondary confirms
-    deadline: int  # when the engine exits without a confirmation
-    sent_ns: int = 0  # when the request was last sent
 
 
 _PendingRequest = PendingInvalidation | PendingShutdown | PendingSwitchover | PendingHandover
@@ -121,11 +103,12 @@ class PrimaryMachine:
         replicated: bool = False,
         unprotected: Problem | None = None,
         term: int = 1,
-        handed_over: int = 0,
+        handed_over: e.SendHandover | None = None,
+        last_yield: LastYield | None = None,
     ) -> None:
         """`buffering`, `replicated`: an earlier engine has left output buffered, or may have left a replica.
         `unprotected`: start in the state `unprotected`, for this reason. `term`: the guest's term on this host.
-        `handed_over`: see Ownership; the machine then starts in the state `handed-over`.
+        `handed_over`: an earlier engine's handover; start in the state `handed-over`. `last_yield`: see YieldPolicy.
         """
         self.policy = policy
         self._arbiter = arbiter
@@ -136,6 +119,8 @@ class PrimaryMachine:
         self.peer_up = False  # the secondary has accepted the session, and has not timed out since
         self.peer_lost = False  # the secondary has timed out, or accepts no session
         self.fitness = self.peer_fitness = NO_EVIDENCE  # as in the last FitnessChanged
+        self._yield = YieldPolicy(policy, last_yield)
+        self._earlier_epoch: int | None = None  # of a replica from before this session that has all released output
         self._connecting_ns = now  # when the state `connecting` last began
         self._had_session = False  # a secondary has accepted a session of this engine
         self._term = term
@@ -148,9 +133,10 @@ class PrimaryMachine:
         self._shutdown: PendingShutdown | None = None
         self._switchover: PendingSwitchover | None = None
         self.switchover_problem: Problem | None = None  # why the last switchover has failed
-        self._handover = PendingHandover(e.SendHandover(handed_over)) if handed_over else None
+        self._handover = PendingHandover(handed_over) if handed_over else None
         if handed_over:
-            self.state, self.reason = PrimaryState.HANDED_OVER, problems.handed_over(handed_over)
+            self.state = PrimaryState.HANDED_OVER
+            self.reason = problems.handed_over(handed_over.epoch, handed_over.fault)
         self._resize = False  # a StopRequested has asked for it
         self._last_writes_deadline: int | None = None  # set when the guest ends
         # Event types that have raised an alarm. They can occur ten times a second, so further alarms are suppressed
@@ -193,6 +179,23 @@ class PrimaryMachine:
         """Whether the guest is stopped for a switchover."""
         return self._handover is not None or (self._switchover is not None and self._switchover.guest_stopped)
 
+    @property
+    def needs_last_checkpoint(self) -> bool:
+        """Whether a switchover is in progress for which COLO has to end."""
+        return self._switchover is not None and self._switchover.last_checkpoint
+
+    @property
+    def keeps_replica(self) -> bool:
+        """Whether the secondary may have a better copy than this host, whose storage has failed."""
+        return self.output.replicated and self._yield.replica_is_better
+
+    @property
+    def yield_obstacle(self) -> Problem | None:
+        """Why the guest stays on this host although that is unfit."""
+        if self.state in (PrimaryState.HANDED_OVER, PrimaryState.STOPPED):
+            return None
+        return self._yield.obstacle(self._now, has_replica=self._replica_epoch is not None)
+
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
         if self._shutdown is not None:
@@ -209,7 +212,7 @@ class PrimaryMachine:
         if isinstance(event, e.DetachRequested):
             self._exit(ExitStatus(0, problems.DETACHED, detached=True))
         elif isinstance(event, e.FitnessChanged):
-            self.fitness, self.peer_fitness = event.own, event.peer
+            self.fitness, self.peer_fitness = self._yield.own, self._yield.peer = event.own, event.peer
         elif isinstance(event, e.PeerFenced | e.FenceFailed):
             self._on_fence_done(event)
         elif self._handover is None:
@@ -218,6 +221,7 @@ class PrimaryMachine:
             self._dispatch_handed_over(event, self._handover)
         if self.state in REPLICATING and (send := self._in_flight.send(now)):
             self._emit(send)
+        self._advance_yield()
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
         if not (self._next.phase is CapturePhase.PRECOPY and isinstance(event, e.Staged) and event.pages == 0):
             self._capture_next()
@@ -259,6 +263,10 @@ class PrimaryMachine:
                 if self.state is PrimaryState.PROTECTED:
                     self._enter(PrimaryState.SYNCING, problem)
                     self._next.start_sync()
+            case e.VolumeFailed(problem):
+                self._yield.damage = problem
+                if self.state is not PrimaryState.STOPPING:
+                    self._abort(problem)
             case e.LateSuspend():
                 self._next.late_suspend(self._now)
                 if self._network_disk.is_confirmed(self.policy.max_output_delay_ns, self._now):
@@ -290,7 +298,7 @@ class PrimaryMachine:
                 if self.acked_epoch is not None and self.state in REPLICATING:
                     self._emit(e.Alarm(problems.REPLICA_DROPPED))
                     self._enter(PrimaryState.SYNCING, problems.REPLICA_DROPPED)
-                self.acked_epoch = None
+                self.acked_epoch = self._earlier_epoch = None
             case e.InvalidatedReceived():
                 self._on_invalidated()
             case e.PeerShutdownRequested():
@@ -325,6 +333,14 @@ class PrimaryMachine:
             return
         if self._retry_ns is not None and self._now >= self._retry_ns:
             self._new_session(self.reason)
+        if self._yield.damage and not self.keeps_replica:
+            self._abort(self._yield.damage)
+            return
+        self._yield.storage_waiting = event.storage_waiting
+        if self._awaits_storage:
+            self._delay_limit.postpone(self._now)
+        if self._awaits_storage or self._yield.storage_failed:
+            self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
         self._tick_switchover()
@@ -332,17 +348,27 @@ class PrimaryMachine:
             self._check_connecting(event.last_contact_ns)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
             self._check_output_delay(event.waiting_ns)
-        blocked = self.awaits_peer and event.waiting_ns > 0
+        # An unfit host must not power off the one that could run the guest.
+        blocked = self.awaits_peer and event.waiting_ns > 0 and not (self._yield.fault or self._awaits_storage)
         report = OwnerReport(blocked, self._had_session, event.last_contact_ns, event.lost_ns)
         if self._arbiter.must_fence(report, self._now):
             self._emit(e.FenceSecondary())
+
+    @property
+    def _awaits_storage(self) -> bool:
+        """Whether missing checkpoints are due to this host's storage, so that no timeout may end the replica."""
+        return self.output.replicated and self._yield.replica_may_be_better
+
+    @property
+    def _is_overdue(self) -> bool:
+        return self._next.is_overdue(self._now) and not self._awaits_storage
 
     def _check_heartbeat(self, last_contact_ns: int) -> None:
         """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return."""
         age_ns, timeout_ns = self._now - last_contact_ns, self.policy.peer_timeout_ns
         if age_ns > timeout_ns:
             self._next.stall.suspend(self._now)
-            self._delay_limit.peer_unreachable(self._now)
+            self._delay_limit.postpone(self._now)
         elif self.peer_up:
             self._next.stall.resume(self._now)
         factor = 1 if self.acked_epoch is not None or self.output.buffering else FULL_SYNC_TIMEOUT_FACTOR
@@ -369,7 +395,7 @@ class PrimaryMachine:
         self._next.stall.sending(self._now, sent, first_time=head is not None and head.sent and not head.delivered_ns)
         if self._next.phase is not CapturePhase.WAITING and self._in_flight.free_arena is None:
             self.scheduler.blocked(self._now)
-        if self.state is PrimaryState.PROTECTED and self._next.is_overdue(self._now):
+        if self.state is PrimaryState.PROTECTED and self._is_overdue:
             self._enter(PrimaryState.SYNCING, problems.checkpoint_overdue(self.acked_epoch))
         if self.peer_up and head and head.delivered:
             if self._now - head.delivered_ns > self.policy.ack_timeout_ns:
@@ -411,7 +437,7 @@ class PrimaryMachine:
             self._peer_has_no_replica()
         self._next.stall.progressed(self._now)
         self._next.number = max(self._next.number, event.last_epoch)
-        self.acked_epoch = None
+        self.acked_epoch, self._earlier_epoch = None, event.replica_epoch if self.output.buffering else None
         self._discard_in_flight()
         self._emit(e.StartFullSync(peer_empty=not event.has_image))
         self._enter(PrimaryState.SYNCING, self._delay_limit.resync_reason or problems.FULL_SYNC)
@@ -423,7 +449,7 @@ class PrimaryMachine:
     def _resume_session(self) -> None:
         """Continue with the parts in flight: the secondary has reconnected with its memory intact."""
         if self.state is PrimaryState.DISCONNECTED:
-            current = self.acked_epoch is not None and not self._next.is_overdue(self._now)
+            current = self.acked_epoch is not None and not self._is_overdue
             self._enter(PrimaryState.PROTECTED if current else PrimaryState.SYNCING, problems.PEER_RECONNECTED)
         self._in_flight.reset_timers(self._now)
         head = self._in_flight.head
@@ -468,8 +494,10 @@ class PrimaryMachine:
         """
         ends_full_sync = self._next.phase is CapturePhase.CHECKPOINT and self.acked_epoch is None
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
-        if self.guest_stopped:
+        if self._yield.damage or (self._switchover is not None and self._switchover.ends_capture):
             return None
+        if self._yield.storage_failed and (self.acked_epoch is None or self._next.starts_resync):
+            return None  # a resync from a failed volume would overwrite a consistent copy, and never complete
         if self.state not in REPLICATING or self._next.phase is CapturePhase.WAITING or awaits_acks:
             return None
         return self._in_flight.free_arena
@@ -518,6 +546,8 @@ class PrimaryMachine:
         if event.output_closed:  # from now on, the rules for a guest with a replica apply
             self.output.assume_replicated()
         self._next.failed(event, self._now)
+        if self._awaits_storage:
+            return
         if event.output_waiting and self.output.buffering:
             self._release_delayed_output(problems.SUSPEND_TIMEOUT, suspend_timed_out=True)
         elif event.output_waiting:  # buffering began with this checkpoint, and has already ended
@@ -658,12 +688,37 @@ class PrimaryMachine:
 
     # ------------------------------------------------------------ switchover
 
-    def _start_switchover(self) -> None:
+    @property
+    def _replica_epoch(self) -> int | None:
+        """The epoch from which the connected secondary could continue the guest, once no part is in flight."""
+        return (self.acked_epoch or self._earlier_epoch) if self.state in REPLICATING else None
+
+    def _advance_yield(self) -> None:
+        """Start or cancel a yield, and complete any switchover that takes no last checkpoint."""
+        self._yield.update(self._now, disconnected=self.state is PrimaryState.DISCONNECTED)
+        switchover, epoch = self._switchover, self._replica_epoch
+        due = self._yield.fault if epoch and not self.yield_obstacle else None
+        if switchover is None:
+            if due:
+                self._emit(e.Warn(problems.yielding(due)))
+                self._start_switchover(due)
+        elif switchover.fault and not due:
+            self._switchover = None
+            self._emit(e.Warn(problems.YIELD_CANCELLED))
+        elif not switchover.guest_stopped:
+            switchover.last_checkpoint &= not self.keeps_replica  # the guest may be unable to suspend
+            if switchover.ends_capture and epoch and not self.in_flight:
+                switchover.step, switchover.stopped_ns = SwitchoverStep.STORING, self._now
+                self._emit(e.StoreHandover(epoch, switchover.fault))
+
+    def _start_switchover(self, fault: Fault | None = None) -> None:
         if self._switchover is not None:
             return
         self.switchover_problem = None
-        self._switchover = PendingSwitchover(e.SendSwitchoverRequest(), self._now + READY_TIMEOUT_NS)
-        if self.state is PrimaryState.PROTECTED:
+        self._switchover = PendingSwitchover(
+            e.SendSwitchoverRequest(), self._now + READY_TIMEOUT_NS, fault, last_checkpoint=fault is None
+        )
+        if fault or self.state is PrimaryState.PROTECTED:
             self._send_request(self._switchover)
         else:
             self._cancel_switchover(problems.not_protected(self.state))
@@ -681,7 +736,7 @@ class PrimaryMachine:
     def _last_epoch_due(self) -> bool:
         """Whether the next capture is the last checkpoint of a switchover."""
         capturing = self._switchover is not None and self._switchover.step is SwitchoverStep.CAPTURING
-        return capturing and self._next.phase is CapturePhase.CHECKPOINT
+        return capturing and self.needs_last_checkpoint and self._next.phase is CapturePhase.CHECKPOINT
 
     def _tick_switchover(self) -> None:
         if (switchover := self._switchover) is None:
@@ -701,14 +756,15 @@ class PrimaryMachine:
             self._report_failed_switchover(cause)
 
     def _report_failed_switchover(self, cause: Problem) -> None:
+        self._yield.failed(cause, self._now)
         self.switchover_problem = problems.switchover_failed(cause)
         self._emit(e.SwitchoverFailed(self.switchover_problem))
 
     def _on_handover_stored(self, epoch: int) -> None:
         switchover, self._switchover = self._switchover, None
         assert switchover is not None, "the result of StoreHandover is the next event"
-        self._enter(PrimaryState.HANDED_OVER, problems.handed_over(epoch))
-        self._handover = PendingHandover(e.SendHandover(epoch), switchover.stopped_ns)
+        self._enter(PrimaryState.HANDED_OVER, problems.handed_over(epoch, switchover.fault))
+        self._handover = PendingHandover(e.SendHandover(epoch, switchover.fault), switchover.stopped_ns)
         self._send_request(self._handover)
 
     def _dispatch_handed_over(self, event: e.PrimaryEvent, handover: PendingHandover) -> None:
@@ -722,7 +778,7 @@ class PrimaryMachine:
                 self._had_session = True
                 self._send_request(handover)
             case e.HandoverPending(problem):
-                self.reason = problems.handed_over(handover.request.epoch, problem)
+                self.reason = problems.handed_over(handover.request.epoch, handover.request.fault, problem)
             case e.HandoverCompleted():
                 self._on_handover_reply(handover, None, started=True)
             case e.HandoverDeclined(problem):
@@ -740,7 +796,8 @@ class PrimaryMachine:
         match decision := self._arbiter.on_handover_reply(started=started):
             case SwitchedOver():
                 pause_ns = None if handover.stopped_ns is None else self._now - handover.stopped_ns
-                self._exit(ExitStatus(0, problems.switched_over(pause_ns), decision=decision, pause_ns=pause_ns))
+                reason = problems.switched_over(pause_ns, handover.request.fault)
+                self._exit(ExitStatus(0, reason, decision=decision, pause_ns=pause_ns))
             case HandedBack():
                 self._emit(e.UnpauseGuest())
                 self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused
@@ -751,7 +808,10 @@ class PrimaryMachine:
     # ------------------------------------------------------------ shutdown
 
     def _abort(self, cause: Problem, exit_code: int = ProtectionLostError.exit_code, in_session: bool = False) -> None:
-        """Stop, because the guest can no longer be protected."""
+        """Stop, because the guest can no longer be protected. If the replica is the better copy, yield instead."""
+        if self.keeps_replica:
+            self._yield.stop_capture()
+            return
         problem = problems.protection_aborted(cause)
         self._emit(e.Alarm(problem))
         self._stop(cause, ExitStatus(exit_code, problem), in_session=in_session)
@@ -760,6 +820,8 @@ class PrimaryMachine:
         """Stop, and leave the guest running unprotected. `in_session`: notify the secondary even without a replica."""
         if self._no_replica_exists() and not in_session:
             self._exit(status)
+        elif self.keeps_replica and self.state is not PrimaryState.STOPPING:
+            self._exit(ExitStatus(1, problems.REPLICA_KEPT))
         elif self.state is not PrimaryState.STOPPING:
             self._start_shutdown(e.SendInvalidate(reason), reason, status)
 
@@ -772,6 +834,9 @@ class PrimaryMachine:
 
     def _on_guest_ended(self, end: EndReason) -> None:
         if self._end_sent:
+            return
+        if self.keeps_replica and end in (EndReason.CRASH, EndReason.REBOOT):  # as a guest does when its disk fails
+            self._yield.stop_capture()
             return
         reason = problems.guest_ended(end)
         self._cancel_switchover(reason)
@@ -793,7 +858,7 @@ class PrimaryMachine:
         """
         if self._last_writes_deadline is None:
             self._last_writes_deadline = self._now + LAST_WRITES_NS
-            if self.policy.disks:
+            if self.policy.disks and not self._yield.damage:
                 self._next.guest_ended(self._now)
         if self._next.phase is not CapturePhase.DRAIN or self.state not in REPLICATING or self._disks_drained():
             return False

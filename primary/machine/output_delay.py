@@ -26,13 +26,14 @@ class OutputDelayLimit:
     """
 
     def __init__(self) -> None:
-        self._unreachable_ns: int | None = None  # when the secondary was last found unreachable
+        self._postponed_ns: int | None = None  # the last call of postpone()
         self._protected_ns: int | None = None  # time of the first ack since the limit was last exceeded
         self._consecutive = 0  # how often the limit was exceeded without a reset of the backoff
         self.resync_reason: Problem | None = None  # set while a full sync that the limit has caused is pending
 
-    def peer_unreachable(self, now: int) -> None:
-        self._unreachable_ns = now
+    def postpone(self, now: int) -> None:
+        """Record that no ack is possible now, because the secondary is unreachable or the local storage waits."""
+        self._postponed_ns = now
 
     def acked(self, now: int) -> None:
         self.resync_reason = None
@@ -43,7 +44,7 @@ class OutputDelayLimit:
         """`waiting_ns`: age of the oldest buffered packet. `limit_ns`: --max-output-delay; 0: unlimited."""
         if not limit_ns or waiting_ns <= max(limit_ns, MIN_INTERVALS * interval_ns):
             return False
-        return self._unreachable_ns is None or now - self._unreachable_ns > RECONNECT_GRACE_NS
+        return self._postponed_ns is None or now - self._postponed_ns > RECONNECT_GRACE_NS
 
     def exceeded(self, cause: Problem, now: int) -> tuple[Problem, int]:
         """Record that output is released because of `cause`. Return the reason for the full sync, and its backoff."""

@@ -38,6 +38,8 @@ class PrimaryPolicy:
     max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
+    lossless_failover: bool = True  # no --unsafe option lets output or disk writes bypass replication
+    hold_down_ns: int = 0
     invalidate_timeout_ns: int = INVALIDATE_TIMEOUT_NS
     retry_interval_ns: int = 500_000_000  # for unanswered requests, which a broken connection may have lost
 
@@ -68,6 +70,8 @@ def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) ->
         max_precopy_iterations=options.max_precopy_iterations,
         disks=domain.disks is not None,
         buffers_output=domain.output.table is not None,
+        lossless_failover=not (options.unsafe_output or options.unsafe_disk),
+        hold_down_ns=options.hold_down,
         invalidate_timeout_ns=INVALIDATE_TIMEOUT_NS,
     )
 

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.states import PrimaryState
+from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine.states import INTERRUPTED
+from checkpointd.util.fitness import Fault
 from checkpointd.util.problem import Problem, ProblemCode
 
 if TYPE_CHECKING:
@@ -302,20 +304,71 @@ def switchover_failed(cause: Problem) -> Problem:
     return Problem("switchover-failed", message, cause.hint)
 
 
-def handed_over(epoch: int, delay: Problem | None = None) -> Problem:
-    """`delay`: why the secondary does not run the guest yet."""
+def handed_over(epoch: int, fault: Fault | None = None, delay: Problem | None = None) -> Problem:
+    """`fault`: the cause of a yield. `delay`: why the secondary does not run the guest yet."""
     problem = Problem(
         "handed-over",
-        f"The guest is paused here at epoch {epoch}, and waits for the secondary to start it.",
+        f"The guest is paused here at epoch {epoch}, and waits for the secondary to start it.{_unfit(fault)}",
         "If this persists, see `checkpointd runbook handed-over`.",
     )
     return _extended(problem, f"The secondary reports: {delay.message}") if delay else problem
 
 
-def switched_over(pause_ns: int | None) -> Problem:
+def switched_over(pause_ns: int | None, fault: Fault | None = None) -> Problem:
     """`pause_ns`: from the last checkpoint to the secondary's reply; None: an earlier engine took that checkpoint."""
     pause = "" if pause_ns is None else f" It was paused for {pause_ns / 1e6:.0f} ms."
-    return Problem("switched-over", f"The guest now runs on the secondary's host.{pause}")
+    return Problem("switched-over", f"The guest now runs on the secondary's host.{pause}{_unfit(fault)}")
+
+
+def _unfit(fault: Fault | None) -> str:
+    return f" The primary's host is unfit: {fault.problem.message}" if fault else ""
+
+
+# ---------------------------------------------------------------- yield
+
+_MOVE_NOW = "To move it now, run `checkpointd switchover GUEST`."
+YIELD_UNCONFIRMED = Problem("yield-delayed", "The guest moves to its standby if the fault persists.")
+YIELD_CANCELLED = Problem("yield-delayed", "The guest stays on this host for now, because the evidence has changed.")
+YIELD_UNSAFE = Problem(
+    "yield-impossible",
+    "The guest does not move automatically, because --unsafe-output or --unsafe-disk would lose data.",
+    "Repair this host.",
+)
+YIELD_WITHOUT_REPLICA = Problem(
+    "yield-impossible",
+    "The guest cannot move, because no connected standby has a replica.",
+    "Repair this host, or see `checkpointd runbook yield-impossible`.",
+)
+REPLICA_KEPT = Problem(
+    "replica-kept",
+    "The replica was not invalidated, because this host's storage has failed. Network output stays blocked.",
+    "Start `checkpointd primary` again, or see `checkpointd runbook replica-kept`.",
+)
+
+
+def yielding(fault: Fault) -> Problem:
+    return Problem("yielding", f"The guest is being moved to its standby.{_unfit(fault)}", fault.problem.hint)
+
+
+def yield_to_unfit_standby(failure: Problem | None) -> Problem:
+    cause = f"is unfit too: {failure.message}" if failure else "has not confirmed that it can take over."
+    return Problem("yield-impossible", f"The guest does not move, because its standby {cause}", "Repair either host.")
+
+
+def yield_held_down(hold_down_ns: int) -> Problem:
+    period = format_duration(hold_down_ns)
+    return Problem(
+        "yield-delayed", f"The guest stays until {period} after its last automatic move (--hold-down).", _MOVE_NOW
+    )
+
+
+def yield_after_shared_fault(delay_ns: int) -> Problem:
+    text = f"The guest stays until {format_duration(delay_ns)} after its standby's recovery from the same fault."
+    return Problem("yield-delayed", text, _MOVE_NOW)
+
+
+def yield_failed(cause: Problem) -> Problem:
+    return Problem("yield-delayed", f"The move to the standby has failed, and is retried. {cause.message}", cause.hint)
 
 
 # ---------------------------------------------------------------- shutdown

@@ -23,7 +23,7 @@ _TABLE = {
     "replica may exist":      ".    .    yes  .    .     no     .      .        .",
     "buffering, no replica":  "no   no   no   no   no    no     no     no       .",
     "shutdown pending":       "no   no   no   no   no    no     no     yes      no",
-    "switchover pending":     "no   no   .    no   no    no     no     no       no",
+    "switchover pending":     "no   .    .    no   no    no     no     no       no",
 }  # fmt: skip
 FACTS = {
     fact: {state: cell == "yes" for state, cell in zip(PrimaryState, row.split(), strict=True) if cell != "."}

@@ -64,7 +64,7 @@ from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.util.fitness import OK
+from checkpointd.util.fitness import OK, Fault
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
@@ -358,12 +358,12 @@ class GuestDriver:
                 self._jobs.replica.submit(self._worker.prepare)
                 self._monitor.check_switchover(self._hello.info)
 
-    def on_handover(self, peer: Peer, header: Header) -> bool:
+    def on_handover(self, peer: Peer, header: Header, fault: Fault | None) -> bool:
         """Handle a HANDOVER of any session. Return False if it is unanswered, and the ownership record decides."""
         if not self.machine.handover:
             failpoints.point("secondary.handover")
             self._handover_ns = self._clock()
-        self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header)))
+        self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header), fault))
         return self.machine.muted or self._switchover.on_handover(peer, header)
 
     def on_bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:

@@ -187,6 +187,8 @@ class GuestReporter:
         epoch = self._machine.committed or self._epoch
         if self._machine.handover:
             text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address}."
+            if fault := self._machine.yielded_for:
+                text += f" That host was unfit: {fault.problem.message}"
             return Problem("switched-over", f"{text} {self._machine.reason}")
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
         if self._machine.session.boots:

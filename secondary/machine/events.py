@@ -28,7 +28,7 @@ from checkpointd.ha.standby.record_writes import RecordWrite as RecordWrite
 from checkpointd.ha.standby.record_writes import StoreClaim as StoreClaim
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.fitness import Fitness
+from checkpointd.util.fitness import Fault, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
 
 if TYPE_CHECKING:
@@ -189,6 +189,7 @@ class HandoverReceived(ReplicaEvent):
     term: int
     epoch: int
     in_session: bool  # it was sent by the current session's engine
+    fault: Fault | None = None  # of the primary's host, if this is a yield
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,7 @@ from dataclasses import replace
 
 from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha.failover_log import interrupted
-from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
+from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, LastYield, Ownership
 from checkpointd.ha.standby import arbiter as a
 from checkpointd.ha.standby import problems as failover_problems
 from checkpointd.ha.standby.arbiter import RETRY_NS, FailoverPolicy
@@ -595,7 +595,9 @@ class SecondaryMachine(MachineState):
             self._emit(ev.Alarm(reason))
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
-        """Record that the old guest is paused at the last acked epoch, for which the arbiter orders the claim."""
+        """Record that the old guest is paused, for which the arbiter orders the claim. After a yield it has run beyond
+        the last acked epoch, so a secondary VM remains the copy to promote.
+        """
         if self.held or self.writing or self.state in (SecondaryState.CLAIMED, SecondaryState.PROMOTING, *PROMOTED):
             return  # the primary repeats its message
         if self.has_claimed:
@@ -604,11 +606,10 @@ class SecondaryMachine(MachineState):
             if same and self.failure and not self.suspect:
                 self._report(a.SwitchoverFailed(event.term, event.epoch))
         elif event.in_session and event.epoch == self.session.replica_epoch:
-            if self.suspect:
-                self._reject_replica(self.suspect)
+            if self.defects:  # the old guest is the better copy
+                self._reject_replica(self.defects[0])
             else:
-                self.session.handover = event.epoch
-                self.session.supersede_vm()  # the old guest has not run since that checkpoint
+                self.session.handover, self.session.handover_fault = event.epoch, event.fault
 
     # ------------------------------------------------------------ the arbiter
 
@@ -667,6 +668,7 @@ class SecondaryMachine(MachineState):
                 complete=self.claim.complete and not defect,
                 handover=self.handover,
                 proof=self.claim.proof,
+                last_yield=self.yielded_for and LastYield(self.yielded_for.resource, self.peer.last_contact_ns),
             )
         )
 

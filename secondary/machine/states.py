@@ -13,7 +13,7 @@ from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.record_writes import RecordWrite
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
-from checkpointd.util.fitness import NO_EVIDENCE
+from checkpointd.util.fitness import NO_EVIDENCE, Fault
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ class SessionState:
     pending: list[int] = field(default_factory=list)  # acked and not committed, including the previous session's
     committed: int | None = None  # the replica's epoch; None: there is no replica
     handover: int | None = None  # the epoch of an accepted HANDOVER; ends with the replica
+    handover_fault: Fault | None = None  # as in that HANDOVER
     # Epochs that were pending when an invariant failed. Their commit is not awaited, but a failed audit still counts.
     abandoned: list[int] = field(default_factory=list)
     # Replies that wait until the disks of a new session are open, by type. None: replies are sent immediately.
@@ -139,6 +140,11 @@ class MachineState:
     def handover(self) -> bool:
         """Whether the primary has handed the guest over at the replica's epoch."""
         return self.session.handover is not None and self.session.handover == self.session.replica_epoch
+
+    @property
+    def yielded_for(self) -> Fault | None:
+        """The fault because of which the primary has handed the guest over."""
+        return self.session.handover_fault if self.handover else None
 
     @property
     def defects(self) -> tuple[Problem, ...]:

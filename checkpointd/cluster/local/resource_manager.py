@@ -38,6 +38,7 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import permits, start_gate
+from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import TRACKED, Copy, PeerAddress
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.ha.term import Cause, TermRecord
@@ -406,7 +407,7 @@ class LocalHost:
             case a.ResumeGuest():
                 self._require_alone(uuid)
                 self.hypervisor.resume(self._domain(uuid))
-                self._hold_file(uuid).unlink(missing_ok=True)
+                self._release_hold(uuid)
             case a.Claim(term=term):
                 self._command(requests.Claim(uuid, term=term))
             case a.Promote(record=record):
@@ -484,12 +485,7 @@ class LocalHost:
         entry = self._daemon(Service(uuid))
         if entry is None:
             raise DaemonError("The guest's primary is not running. Retry when `checkpointd status` shows `protected`.")
-        self._hold(self._domain(uuid))  # the engine pauses the domain
-        try:
-            hand_over(entry)
-        except OwnershipError:  # the guest runs on
-            self._release_hold(uuid)
-            raise
+        hand_over(entry)
 
     # ------------------------------------------------------------ domains
 
@@ -501,16 +497,23 @@ class LocalHost:
         file = self._hold_file(info.uuid)
         put(paths.private(file.parent), file.name, identity_of(info).encode())
 
+    def _handover_file(self, uuid: str) -> HandoverFile:
+        return HandoverFile(self.records, self._run_dir, uuid)
+
     def _release_hold(self, uuid: str) -> None:
-        """Remove the hold of a switchover, unless its handover is stored: then every engine pauses the domain."""
-        if not self.records.load(uuid).handed_over:
-            self._hold_file(uuid).unlink(missing_ok=True)
+        """Attribute a later pause to an operator, unless a handover is pending: then an engine pauses the domain."""
+        self._hold_file(uuid).unlink(missing_ok=True)
+        if not self._handover_file(uuid).pending(self.records.load(uuid)):
+            self._handover_file(uuid).clear()
 
     def _is_held(self, uuid: str, domain: LocalGuest) -> bool:
         if domain.state is not DomainState.PAUSED or domain.info is None:
             return False
         with suppress(OSError):
             if self._hold_file(uuid).read_bytes() == identity_of(domain.info).encode():
+                return True
+        with suppress(StateError):
+            if (handover := self._handover_file(uuid).load()) and handover.domain == identity_of(domain.info):
                 return True
         return domain.abandoned
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.ownership import Copy, LastYield, Ownership
 from checkpointd.ha.term import TermRecord
 
 
@@ -25,7 +25,7 @@ class AdoptTerm:
 
 @dataclass(frozen=True, slots=True)
 class StoreClaim:
-    """Sync the disks, and then store the claim of the standby of `term`. See FailoverRecord for the last fields."""
+    """Sync the disks, and then store the claim of the standby of `term`. See FailoverRecord for other fields."""
 
     term: int
     epoch: int
@@ -34,12 +34,14 @@ class StoreClaim:
     complete: bool = True
     handover: bool = False
     proof: str = ""
+    last_yield: LastYield | None = None  # see Ownership
 
     def apply(self, record: Ownership, boot_id: str) -> Ownership:
         """Change nothing if the term has ended. Raises OwnershipError if this host is not its standby."""
         if record.term > self.term:
             return record
-        return replace(record, next_epoch=max(record.next_epoch, self.next_epoch)).claimed(
+        last_yield = self.last_yield and replace(self.last_yield, boot_id=boot_id)
+        return replace(record, next_epoch=max(record.next_epoch, self.next_epoch), last_yield=last_yield).claimed(
             self.term, self.epoch, boot_id, complete=self.complete, proof=self.proof, handover=self.handover
         )
 

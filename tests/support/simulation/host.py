@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
+from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.ownership import Copy, FailoverPhase, Lineage, Ownership
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
@@ -35,6 +36,7 @@ class Domain:
     memory: Data
     suspended: bool = False  # for the last epoch of a switchover
     held: bool = False  # paused, which outlasts the engine
+    handover: StoredHandover | None = None  # in the run directory
     buffering: bool = False
     buffer: list[tuple[int, Data]] = field(default_factory=list)  # replies, with the number of their output epoch
     output_epoch: int = 1

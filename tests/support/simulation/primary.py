@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from checkpointd.ha import start_gate
+from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.owner.arbiter import FailedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
@@ -13,7 +14,6 @@ from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.scheduler import Fixed
-from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
@@ -25,7 +25,8 @@ from tests.support.simulation.host import UUID, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.secondary import Epoch, Secondary
 
-POLICY = replace(BASE, interval=Fixed(round(0.9 * TICK * SECOND)))  # an epoch is due at each tick
+# An epoch is due at each tick.
+POLICY = replace(BASE, interval=Fixed(round(0.9 * TICK * SECOND)), hold_down_ns=60 * SECOND)
 HEARTBEAT = m.Heartbeat(1, 0, 0, 0, 0)
 
 
@@ -79,7 +80,7 @@ class Engine(Process):
         super().__init__(host.world, "engine", host.frozen)
         domain, before = host.domain, host.record
         assert domain is not None
-        handed_over = before.handed_over if before.domain == identity_of(domain.info) else 0
+        handed_over = domain.handover if domain.handover and domain.handover.applies_to(before) else None
         if not handed_over:
             host.update(lambda old: start_gate.adopted(old, domain.info, [host.probe]).protected_by(peer, ["xvda"]))
         if unprotected:
@@ -95,7 +96,8 @@ class Engine(Process):
             replicated=before.replicated,
             unprotected=unprotected,
             term=self.term,
-            handed_over=handed_over,
+            handed_over=handed_over and e.SendHandover(handed_over.epoch, handed_over.fault),
+            last_yield=before.yield_since_boot(host.boot_id),
         )
         if handed_over:
             host.pause(domain)
@@ -150,7 +152,7 @@ class Engine(Process):
             case m.HelloAck(_, _, last_epoch, replica):
                 same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
                 self._hello, self._hello_due_ns = replace(self._hello, resume=True), None
-                self.handle(e.HelloAcked(same, has_image=False, has_replica=replica is not None, last_epoch=last_epoch))
+                self.handle(e.HelloAcked(same, False, replica is not None, last_epoch, replica))
             case m.Refused(_, term, code, text):
                 self._refused = True
                 self.loop.log(f"{self.host}: engine refused ({code}): {text}")
@@ -211,7 +213,7 @@ class Engine(Process):
                 self.after(LATENCY, lambda: self.handle(e.Sent(epoch, part)))
             case e.ReleaseOutput(closed):
                 host.release(domain, closed)
-            case e.ClearDirty() | e.RetainDirty() | e.DiscardInFlight() | e.StartFullSync() | e.Alarm():
+            case e.ClearDirty() | e.RetainDirty() | e.DiscardInFlight() | e.StartFullSync() | e.Alarm() | e.Warn():
                 pass
             case e.QueryMissing(epoch, part):
                 self._send(m.Query(epoch, part))
@@ -227,12 +229,14 @@ class Engine(Process):
                 host.unblock(domain)
             case e.SendSwitchoverRequest():
                 self._send(m.SwitchoverRequest())
-            case e.StoreHandover(epoch):
-                return self._store_handover(epoch)
-            case e.SendHandover(epoch):
-                self._send(m.Handover(epoch, UUID))
+            case e.StoreHandover(epoch, fault):
+                domain.handover = StoredHandover(self._record.domain, self._record.generations, epoch, fault)
+                host.pause(domain)
+                return e.HandoverStored(epoch)
+            case e.SendHandover(epoch, fault):
+                self._send(m.Handover.of(epoch, UUID, fault))
             case e.ClearHandover():
-                host.update(lambda old: replace(old, handed_over=0))
+                domain.handover = None
             case e.PauseGuest():
                 host.pause(domain)
             case e.UnpauseGuest():
@@ -249,14 +253,6 @@ class Engine(Process):
             case _:
                 raise NotImplementedError(step)
         return None
-
-    def _store_handover(self, epoch: int) -> e.PrimaryEvent:
-        try:
-            self.host.update(lambda old: replace(old, handed_over=epoch))
-        except StateError as error:
-            return e.HandoverNotStored(Problem("state", str(error)))
-        self.host.pause(self.domain)
-        return e.HandoverStored(epoch)
 
     # ------------------------------------------------------------ the end
 

@@ -92,7 +92,7 @@ class Secondary(Process):
         if isinstance(message, m.Hello):
             self.on_hello(peer, message)
         elif isinstance(message, m.Handover):
-            self.on_handover(peer, session, term, message.epoch)
+            self.on_handover(peer, session, term, message)
         elif not self.connections.owns(peer.key, session, term):
             pass
         elif not isinstance(message, Epoch):
@@ -111,8 +111,9 @@ class Secondary(Process):
         here = self.host.domain is not None and (machine.is_idle or machine.failed_over)
         self.handle(self.connections.on_hello(peer, hello, self.host.record, guest_here=here))
 
-    def on_handover(self, peer: Peer, session: int, term: int, epoch: int) -> None:
-        self.handle(ev.HandoverReceived(term, epoch, self.connections.owns(peer.key, session, term)))
+    def on_handover(self, peer: Peer, session: int, term: int, handover: m.Handover) -> None:
+        epoch = handover.epoch
+        self.handle(ev.HandoverReceived(term, epoch, self.connections.owns(peer.key, session, term), handover.fault))
         if self._switchover.on_handover(peer, Header(Kind.HANDOVER, session, term, epoch)):
             return
         if reply := reply_from_record(self.host.store, self.host.record, term, guest_here=self.host.domain is not None):

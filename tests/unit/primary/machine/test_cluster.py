@@ -44,7 +44,11 @@ def test_detach_exits_without_message_or_unplug_in_each_state() -> None:
     stopping, sending = protected(ARBITER), protected(ARBITER)
     stopping.handle(e.StopRequested(), 0)
     send_next(sending)
-    for machine in (sending, stopping, PrimaryMachine(BASE, ARBITER, 1, 0, buffering=True, handed_over=3)):
+    for machine in (
+        sending,
+        stopping,
+        PrimaryMachine(BASE, ARBITER, 1, 0, buffering=True, handed_over=e.SendHandover(3)),
+    ):
         status = exit_status(machine.handle(e.DetachRequested(), 200 * MS))
         assert status.replicated
         assert status.next_action(stop_requested=False) is NextAction.LEAVE
@@ -57,7 +61,7 @@ def test_refusal_exits_without_pause_or_new_term(code: str) -> None:
 
 
 def test_handover_replies_are_ignored() -> None:
-    machine = PrimaryMachine(BASE, ARBITER, 1, 0, buffering=True, handed_over=3)
+    machine = PrimaryMachine(BASE, ARBITER, 1, 0, buffering=True, handed_over=e.SendHandover(3))
     assert machine.handle(e.HandoverDeclined(problems.PEER_HAS_NO_REPLICA), 0) == []
     assert machine.handle(e.HandoverCompleted(), 0) == []
 
@@ -99,7 +103,7 @@ def test_exit_of_earlier_term_is_not_stored(tmp_path: Path) -> None:
     for earlier in (ClusterOwnerArbiter(FIRST.term), PairOwnerArbiter()):
         assert not EngineRecord(records, INFO, earlier).store_exit(tmp_path, status)
         with pytest.raises(OwnershipError, match="has changed the ownership"):
-            EngineRecord(records, INFO, earlier).store_handover(7)
+            EngineRecord(records, INFO, earlier).store_split_brain(problems.STOPPED)
     assert records.load(INFO.uuid).replicated
     assert EngineRecord(records, INFO, ARBITER).store_exit(tmp_path, status)
     assert not records.load(INFO.uuid).replicated

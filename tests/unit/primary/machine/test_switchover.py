@@ -138,7 +138,7 @@ def test_handover_that_cannot_be_stored_is_not_sent() -> None:
 def test_handed_over_guest_is_not_taken_back_without_the_reply(event: e.PrimaryEvent, restarted: bool) -> None:
     machine = handed_over(arbiter=PairOwnerArbiter(0))
     if restarted:
-        machine = PrimaryMachine(BASE, PairOwnerArbiter(0), 100, 0, buffering=True, handed_over=7)
+        machine = PrimaryMachine(BASE, PairOwnerArbiter(0), 100, 0, buffering=True, handed_over=e.SendHandover(7))
     assert set(kinds(machine.handle(event, 10**12))) <= {e.SendHandover}
     assert machine.state is PrimaryState.HANDED_OVER
     assert kinds(machine.handle(e.Tick(), 2 * 10**12)) == [e.SendHandover]
@@ -159,6 +159,6 @@ def test_stop_during_a_handover_leaves_the_guest_paused_and_sends_nothing() -> N
 
 @pytest.mark.parametrize("reply", [e.HandoverCompleted(), e.HandoverDeclined(CAUSE)], ids=repr)
 def test_engine_of_a_cluster_stays_handed_over_until_it_is_detached(reply: e.PrimaryEvent) -> None:
-    machine = PrimaryMachine(BASE, ClusterOwnerArbiter(1), 100, 0, buffering=True, handed_over=7)
+    machine = PrimaryMachine(BASE, ClusterOwnerArbiter(1), 100, 0, buffering=True, handed_over=e.SendHandover(7))
     assert machine.handle(reply, MS) == []
     assert kinds(machine.handle(e.DetachRequested(), MS)) == [e.Exit]

@@ -1,0 +1,113 @@
+"""Decides when an unfit owner yields the guest to its standby, and when the replica is the better copy
+(docs/design/switchover.md). Pure; times are nanoseconds of this host's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.ha.ownership import LastYield
+from checkpointd.primary.machine import problems
+from checkpointd.util.fitness import NO_EVIDENCE, Fault, Fitness, Resource
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from checkpointd.primary.machine.policy import PrimaryPolicy
+
+# A fault must last for this long. By then a standby with the same fault has probed and reported it.
+CONFIRMATION_NS: Final = 2_000_000_000
+# After a fault of both hosts, this one gets this long to recover too. The ports of a switch return one by one.
+SHARED_RECOVERY_NS: Final = 30_000_000_000
+# The delay after a failed attempt doubles, because each attempt may pause the guest.
+FIRST_RETRY_NS: Final = 2_000_000_000
+LAST_RETRY_NS: Final = 60_000_000_000
+
+
+class YieldPolicy:
+    """The state machine sets the four inputs, and then calls update(). No decision here affects safety."""
+
+    def __init__(self, policy: PrimaryPolicy, last: LastYield | None) -> None:
+        """`last`: the yield that has brought the guest here since this host's boot."""
+        self.own: Fitness = NO_EVIDENCE
+        self.peer: Fitness = NO_EVIDENCE
+        self.storage_waiting = False  # as in Tick
+        self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
+        self._policy = policy
+        self._last = last
+        self._confirmed_ns: int | None = None  # when the present fault has lasted long enough
+        self._shared_until_ns = 0
+        self._failure: Problem | None = None  # of the last attempt
+        self._retry_ns = 0
+        self._retry_after_ns = FIRST_RETRY_NS
+
+    @property
+    def fault(self) -> Fault | None:
+        """Why this host is unfit."""
+        return Fault(Resource.STORAGE, self.damage) if self.damage else self.own.fault
+
+    @property
+    def storage_failed(self) -> bool:
+        return self.damage is not None or self.own.storage.failed
+
+    @property
+    def replica_is_better(self) -> bool:
+        """Whether a replica, if one exists, must be kept at the cost of blocked output."""
+        return self.storage_failed and self._replica_is_sound
+
+    @property
+    def replica_may_be_better(self) -> bool:
+        """The same until it is known whether the storage has hung, which takes longer than --max-output-delay."""
+        return (self.storage_failed or self.storage_waiting) and self._replica_is_sound
+
+    @property
+    def _replica_is_sound(self) -> bool:
+        return self._policy.lossless_failover and not self.peer.storage.failed
+
+    def update(self, now: int, *, disconnected: bool) -> None:
+        """`disconnected`: the secondary has timed out. One switch may serve both the clients and replication."""
+        if (fault := self.fault) is None:
+            self._confirmed_ns = None
+            if self.own.ok:
+                self._shared_until_ns, self._retry_ns, self._retry_after_ns = 0, 0, FIRST_RETRY_NS
+            return
+        if self._confirmed_ns is None:
+            self._confirmed_ns = now + CONFIRMATION_NS
+        same_switch = disconnected and fault.resource is Resource.CLIENT_NETWORK
+        if same_switch or self.peer.by_resource()[fault.resource].failed:
+            self._shared_until_ns = now + SHARED_RECOVERY_NS
+
+    def stop_capture(self) -> None:
+        """Make the present storage fault final, because the guest cannot be checkpointed again."""
+        self.damage = self.damage or self.own.storage.problem
+
+    def failed(self, cause: Problem, now: int) -> None:
+        """Record that an attempt has left the guest on this host."""
+        self._failure, self._retry_ns = cause, now + self._retry_after_ns
+        self._retry_after_ns = min(2 * self._retry_after_ns, LAST_RETRY_NS)
+
+    def obstacle(self, now: int, *, has_replica: bool) -> Problem | None:
+        """Return why the guest stays here despite `fault`. None: it moves now, or there is no fault. `has_replica`: the
+        secondary is connected, and has acknowledged an epoch.
+        """
+        if (fault := self.fault) is None:
+            return None
+        if not self._policy.lossless_failover:
+            return problems.YIELD_UNSAFE
+        if not has_replica:
+            return problems.YIELD_WITHOUT_REPLICA
+        if not self.peer.ok:
+            return problems.yield_to_unfit_standby(self.peer.failure)
+        if self._is_held_down(fault, now):
+            return problems.yield_held_down(self._policy.hold_down_ns)
+        if now < self._shared_until_ns and not self.damage:
+            return problems.yield_after_shared_fault(SHARED_RECOVERY_NS)
+        if self._failure and now < self._retry_ns:
+            return problems.yield_failed(self._failure)
+        return problems.YIELD_UNCONFIRMED if self._confirmed_ns is None or now < self._confirmed_ns else None
+
+    def _is_held_down(self, fault: Fault, now: int) -> bool:
+        """Failed storage endangers data, so only an earlier yield for storage delays its yield."""
+        last = self._last
+        if last is None or (fault.resource is Resource.STORAGE and last.resource is not Resource.STORAGE):
+            return False
+        return now < last.at_ns + self._policy.hold_down_ns
