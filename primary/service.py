@@ -387,6 +387,7 @@ class PrimaryService:
             protocol=self._control.version,
             switchover_problem=machine.switchover_problem,
             yield_obstacle=obstacle.for_guest(info.name) if (obstacle := machine.yield_obstacle) else None,
+            awaits_storage=machine.awaits_storage,
             peer_lost=machine.peer_lost,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),

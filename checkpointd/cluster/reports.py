@@ -45,6 +45,8 @@ class ReplicaState(StrEnum):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineReport:
     state: EngineState
+    unfit: bool = False  # a resource of this host has failed
+    awaits_storage: bool = False  # as in PrimaryStatus
     term: int = 0  # 0: not known
 
 

@@ -337,9 +337,9 @@ class PrimaryMachine:
             self._abort(self._yield.damage)
             return
         self._yield.storage_waiting = event.storage_waiting
-        if self._awaits_storage:
+        if self.awaits_storage:
             self._delay_limit.postpone(self._now)
-        if self._awaits_storage or self._yield.storage_failed:
+        if self.awaits_storage or self._yield.storage_failed:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
@@ -349,19 +349,19 @@ class PrimaryMachine:
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
             self._check_output_delay(event.waiting_ns)
         # An unfit host must not power off the one that could run the guest.
-        blocked = self.awaits_peer and event.waiting_ns > 0 and not (self._yield.fault or self._awaits_storage)
+        blocked = self.awaits_peer and event.waiting_ns > 0 and not (self._yield.fault or self.awaits_storage)
         report = OwnerReport(blocked, self._had_session, event.last_contact_ns, event.lost_ns)
         if self._arbiter.must_fence(report, self._now):
             self._emit(e.FenceSecondary())
 
     @property
-    def _awaits_storage(self) -> bool:
+    def awaits_storage(self) -> bool:
         """Whether missing checkpoints are due to this host's storage, so that no timeout may end the replica."""
         return self.output.replicated and self._yield.replica_may_be_better
 
     @property
     def _is_overdue(self) -> bool:
-        return self._next.is_overdue(self._now) and not self._awaits_storage
+        return self._next.is_overdue(self._now) and not self.awaits_storage
 
     def _check_heartbeat(self, last_contact_ns: int) -> None:
         """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return."""
@@ -546,7 +546,7 @@ class PrimaryMachine:
         if event.output_closed:  # from now on, the rules for a guest with a replica apply
             self.output.assume_replicated()
         self._next.failed(event, self._now)
-        if self._awaits_storage:
+        if self.awaits_storage:
             return
         if event.output_waiting and self.output.buffering:
             self._release_delayed_output(problems.SUSPEND_TIMEOUT, suspend_timed_out=True)

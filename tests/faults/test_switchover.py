@@ -54,7 +54,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             assert f"checkpointd primary {NAME} --secondary " in output
             assert source.domain is None
             assert target.runs_guest
-            assert (source.record.copy, source.record.handed_over) == (Copy.STALE, 0)
+            assert (source.record.copy, source.handover) == (Copy.STALE, None)
             filecmp.clear_cache()
             assert filecmp.cmp(source.volume, target.volume, shallow=False)
             until(lambda: target.record.failover is None, "the end of the promotion")  # noqa: B023
@@ -107,7 +107,7 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
         assert code == 0
         assert "has not run the guest since the switchover" in output
         assert client.incr("n").value == "2"
-        assert source.record.handed_over == 0
+        assert source.handover is None
 
 
 @pytest.mark.slow

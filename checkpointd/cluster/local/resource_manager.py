@@ -109,7 +109,9 @@ class _Daemons:
             state = EngineState.PEER_LOST
         else:
             state = EngineState.PROTECTED if status.state is PrimaryState.PROTECTED else EngineState.SYNCING
-        return EngineReport(state=state, term=status.term)
+        return EngineReport(
+            state=state, unfit=bool(status.fitness.fault), awaits_storage=status.awaits_storage, term=status.term
+        )
 
     def replica(self, uuid: str) -> ReplicaReport | None:
         status = self.replicas.get(uuid)

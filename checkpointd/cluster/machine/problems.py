@@ -23,6 +23,11 @@ PEER_AHEAD: Final = Problem(
     "Another host has a later record of the guest than etcd has returned, so its owner and standby are not changed.",
     "If this persists, run `checkpointd cluster rebuild`.",
 )
+REPLICA_KEPT: Final = Problem(
+    "replica-kept",
+    "The owner may be unable to run the guest, so its standby keeps the replica and can take over.",
+    "If this persists, see `checkpointd runbook replica-kept`.",
+)
 AWAITING_FAILOVER: Final = Problem(
     "awaiting-failover", "The guest does not run on its owner. It is not booted yet, because its standby may resume it."
 )

@@ -75,6 +75,7 @@ class _TermMemory:
     timers: dict[str, int] = field(default_factory=dict)  # since when each condition has held
     retries: dict[type[a.Action], tuple[a.Action, _Backoff]] = field(default_factory=dict)  # the last of each type
     standby_failed: bool = False  # the standby has failed, and that has been counted
+    unfit: bool = False  # by the engine's last reply, this host may be unable to run the guest
     engine_starts: int = 0
     engine_spec: GuestSpec | None = None  # with which the engine was started
     promotion_cancelled: bool = False
@@ -388,6 +389,8 @@ class _GuestStep:
         local, record = self.local, self.record
         if local.restored:
             return self._blocked(problems.stale_state(self.spec.name, record.term))
+        if local.engine and local.engine.state is not EngineState.UNRESPONSIVE:
+            self.in_term.unfit = local.engine.unfit or local.engine.awaits_storage
         if local.never_ran:
             return self._complete_promotion()
         if self._is_starting_replica():
@@ -408,7 +411,7 @@ class _GuestStep:
         if local.domain is DomainState.ABSENT:
             return self._without_domain()
         action = self._replicate(record.standby) if record.standby else None
-        if action or self.in_term.standby_failed:
+        if action or self.in_term.standby_failed or self.memory.problem is problems.REPLICA_KEPT:
             return action
         return self._update_spec() or self._place() or self._switch_over() or self._drop_replica()
 
@@ -495,7 +498,7 @@ class _GuestStep:
             return self._remove_standby() if self.record.standby else None
         if local.engine:
             return a.StopEngine(self.uuid)
-        if not ended and self._may_fail_over():
+        if (self.in_term.unfit or not ended) and self._may_fail_over():
             return self._blocked(self.obstacle or problems.AWAITING_FAILOVER)
         return self._boot()
 
@@ -516,9 +519,7 @@ class _GuestStep:
         report = self._report_of(standby)
         if report is None or (report.replica and report.replica.state is ReplicaState.UNRESPONSIVE):
             return not self._has_lasted("standby unreachable", PEER_GRACE)
-        has_replica = report.replica is not None and report.replica.state is not ReplicaState.SYNCING
-        has_claim = report.stored is not None and report.stored.has_claim
-        return (has_replica or has_claim) and not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
+        return _has_replica(report) and not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
 
     def _boot(self) -> a.Action | None:
         """Boot the guest from its disks, in a term that was begun for that purpose. A read would race with a claim."""
@@ -567,6 +568,8 @@ class _GuestStep:
 
     def _is_reboot_blocked(self, standby: HostId) -> bool:
         """Return whether a reboot seems to wait at the start gate, which needs a reply from the standby."""
+        if self.local.engine and self.local.engine.state in (EngineState.PROTECTED, EngineState.HANDED_OVER):
+            return False  # the domain exists, and the hypervisor does not respond
         peer = self.view.peers.get(standby)
         limit = PROCESS_LIMIT if peer and peer.secondary_ready else PEER_GRACE
         return self.local.domain in (DomainState.ENDED, DomainState.UNKNOWN) and self._has_lasted("rebooting", limit)
@@ -591,6 +594,8 @@ class _GuestStep:
         return None
 
     def _standby_failed(self, standby: HostId, problem: Problem, first: int = BACKOFF_FIRST) -> a.Action | None:
+        if self._awaits_takeover(standby):
+            return self._blocked(self.obstacle or problems.REPLICA_KEPT)
         if not self.in_term.standby_failed and not self.obstacle:
             self.in_term.standby_failed = True
             self.memory.standby_failed(standby, self.now, problem, first)
@@ -598,8 +603,22 @@ class _GuestStep:
                 self.memory.move_failure = problem
         return self._remove_standby()
 
+    def _awaits_takeover(self, standby: HostId) -> bool:
+        """Return whether the fault may be this host's, so that the standby's compare-and-swap should win."""
+        is_unknown = self.local.domain is DomainState.UNKNOWN and _has_replica(self._report_of(standby) or NO_REPORT)
+        return (self.in_term.unfit or is_unknown) and self._may_fail_over()
+
+    def _has_better_copy(self, standby: HostId) -> bool:
+        """Return whether the standby may have the only sound copy of a guest that is to run. No timeout ends that."""
+        engine, report = self.local.engine, self._report_of(standby)
+        if engine is None or not engine.awaits_storage or self.spec.desired is not Desired.RUNNING:
+            return False
+        return standby in self.view.cluster.hosts and (report is None or _has_replica(report))
+
     def _remove_standby(self) -> a.Action | None:
         """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""
+        if self.record.standby and self._has_better_copy(self.record.standby):
+            return self._blocked(problems.REPLICA_KEPT)
         return self._compare_and_swap(self.view.host, None, Cause.STANDBY)
 
     # ------------------------------------------------------------ placement and switchover
@@ -712,6 +731,12 @@ class _GuestStep:
         if self.now < time:
             self.memory.deadline = min(time, self.memory.deadline or time)
         return self.now < time
+
+
+def _has_replica(standby: GuestReport) -> bool:
+    """Return whether the standby may have a complete replica, or has claimed the guest."""
+    has_claim = standby.stored is not None and standby.stored.has_claim
+    return has_claim or (standby.replica is not None and standby.replica.state is not ReplicaState.SYNCING)
 
 
 def _definition(info: DomainInfo) -> object:

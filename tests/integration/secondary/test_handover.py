@@ -9,7 +9,7 @@ from unittest.mock import Mock, patch
 
 from checkpointd.ha.ownership import Copy
 from checkpointd.wire.frames import Header, Kind
-from checkpointd.wire.messages import HandoverOutcome
+from checkpointd.wire.messages import Handover, HandoverOutcome
 from tests.support.rigs.secondary import INFO, lab_in
 
 
@@ -19,7 +19,7 @@ def test_handover_is_declined_only_from_a_synced_record(tmp_path: Path) -> None:
         service, header = lab.secondary.service, Header(Kind.HANDOVER, 7, 1, 5)
         service._records.update(INFO.uuid, lambda old: replace(old, term=2, copy=Copy.STALE))
         with patch("checkpointd.ha.store.fsync_directory", side_effect=OSError(errno.EIO, "Input/output error")):
-            service._on_handover(Mock(), header, INFO.uuid)
-        service._on_handover(Mock(), header, INFO.uuid)
+            service._on_handover(Mock(), header, Handover(1, INFO.uuid))
+        service._on_handover(Mock(), header, Handover(1, INFO.uuid))
     outcomes = [call.args[1].outcome for call in send.call_args_list]
     assert outcomes == [HandoverOutcome.PENDING, HandoverOutcome.DECLINED]

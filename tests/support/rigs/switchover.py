@@ -10,6 +10,7 @@ from pathlib import Path
 
 from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
+from checkpointd.ha.handovers import HandoverFile, StoredHandover
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack
@@ -70,6 +71,10 @@ class Host(ClockedRig):
     @property
     def record(self) -> Ownership:
         return self.hypervisor.records(self.directory / "state").load(UUID)
+
+    @property
+    def handover(self) -> StoredHandover | None:
+        return HandoverFile(self.hypervisor.records(self.directory / "state"), self.run_dir, UUID).pending(self.record)
 
     @property
     def volume(self) -> Path:

@@ -239,7 +239,12 @@ class ClusterHost(Host):
         if engine.is_frozen:
             return EngineReport(state=EngineState.UNRESPONSIVE)
         other = EngineState.PEER_LOST if engine.machine.peer_lost else EngineState.SYNCING
-        return EngineReport(state=ENGINE_STATES.get(engine.machine.state, other), term=engine.term)
+        return EngineReport(
+            state=ENGINE_STATES.get(engine.machine.state, other),
+            unfit=bool(engine.machine.fitness.fault),
+            awaits_storage=engine.machine.awaits_storage,
+            term=engine.term,
+        )
 
     def execute(self, action: a.Action) -> Problem | None:
         """Execute a local action. Raises OwnershipError and StateError."""

@@ -16,8 +16,9 @@ from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, identity_of
 from checkpointd.util.errors import StateError
+from checkpointd.util.fitness import OK, UNKNOWN, Evidence, Fitness
 from checkpointd.util.problem import Problem
-from tests.support.simulation.event_loop import TICK, Process, require
+from tests.support.simulation.event_loop import SECOND, TICK, Process, require
 from tests.support.simulation.oracles import Data
 
 if TYPE_CHECKING:
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 NAME = "web"
 UNREACHABLE = Problem(RefusalCode.PEER_UNREACHABLE, "The peer is unreachable.")
+FAULT = Problem("volume-error", "A resource has failed.")
+FAILED = Evidence.of(FAULT)
+HANG_NS = 15 * SECOND  # until hung storage counts as failed
 
 
 @dataclass(eq=False)
@@ -37,6 +41,7 @@ class Domain:
     suspended: bool = False  # for the last epoch of a switchover
     held: bool = False  # paused, which outlasts the engine
     handover: StoredHandover | None = None  # in the run directory
+    damaged: bool = False  # the guest has received an I/O error
     buffering: bool = False
     buffer: list[tuple[int, Data]] = field(default_factory=list)  # replies, with the number of their output epoch
     output_epoch: int = 1
@@ -54,6 +59,7 @@ class Store(OwnershipStore):
         self._host = host
         self.record = self.durable = Ownership(UUID)  # what a process reads, and what survives a power failure
         # "works". "full": a write fails, and changes nothing. "unsynced": it fails at the fsync after the rename.
+        # "dead": every write and sync fails, and the daemons detect that.
         self.condition = "works"
 
     def load(self, uuid: str) -> Ownership:
@@ -67,7 +73,7 @@ class Store(OwnershipStore):
         require(new.term >= self.record.term, f"term: {host} goes back from term {self.record.term} to {new.term}")
         if self.condition == "unsynced":
             self.record = new
-        if self.condition == "unsynced" or (self.condition == "full" and (always or new != self.record)):
+        if self.condition in ("unsynced", "dead") or (self.condition == "full" and (always or new != self.record)):
             host.world.log(f"{host}: a write of the record fails")
             raise StateError("The record cannot be written.")
         self.record = self.durable = new
@@ -92,6 +98,8 @@ class Host(ABC):
         # Faults.
         self.frozen: set[str] = set()  # names of processes, and "guest", which includes the toolstack
         self.start_fails = False
+        self.uplink = True  # to the clients
+        self.storage, self.storage_since_ns = "works", 0  # of the guest's volume; also "hangs" or "fails"
 
     def __repr__(self) -> str:
         return self.name
@@ -107,6 +115,13 @@ class Host(ABC):
     @property
     def probe(self) -> VolumeProbe:
         return VolumeProbe("xvda", "/dev/vg/web", self.name, blank=not self.record.volumes, evidence=INTACT)
+
+    @property
+    def fitness(self) -> Fitness:
+        """What the daemons' probes find."""
+        hung = FAILED if self.world.now - self.storage_since_ns >= HANG_NS else UNKNOWN
+        storage = {"works": OK, "hangs": hung, "fails": FAILED}[self.storage]
+        return Fitness(storage, FAILED if self.store.condition == "dead" else OK, OK if self.uplink else FAILED)
 
     @abstractmethod
     def promotable_replica(self) -> Data | None:
@@ -241,7 +256,9 @@ class Host(ABC):
     def _serve(self) -> None:
         """Execute a client's write if the guest runs. The guest syncs its disk before it replies."""
         domain = self.domain
-        if domain and domain.runs:
+        if domain and domain.runs and self.storage == "fails":
+            domain.damaged = True
+        elif domain and domain.runs and self.uplink and self.storage == "works":
             self.disk = domain.memory = (*domain.memory, next(self.world.numbers))
             domain.buffer.append((domain.output_epoch, domain.memory))
             if not domain.buffering:

@@ -15,13 +15,14 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.scheduler import Fixed
 from checkpointd.util.errors import StateError
+from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.server import Peer
 from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS
 from tests.support.rigs.primary_machine import BASE
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process
-from tests.support.simulation.host import UUID, Host
+from tests.support.simulation.host import FAULT, UUID, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.secondary import Epoch, Secondary
 
@@ -104,6 +105,7 @@ class Engine(Process):
         self.contact_ns = 0  # of the last reply
         self.lost_ns: int | None = None  # when the connection of that reply ended; None: it is open
         self.peer_process: Secondary | None = None  # the last one that has accepted a session
+        self._peer_fitness = NO_EVIDENCE
         self._record = host.record
         self._hello_due_ns: int | None = 0  # None: it is answered
         self._arenas: dict[int, Data] = {}
@@ -118,7 +120,13 @@ class Engine(Process):
             self._send_hello_if_due()
             self._send(HEARTBEAT)
         waiting_ns = int(len(self.domain.buffer) * TICK * SECOND)
-        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns))
+        if self.loop.now - self.contact_ns > POLICY.peer_timeout_ns:
+            self._peer_fitness = NO_EVIDENCE
+        if (fitness := (self.host.fitness, self._peer_fitness)) != (self.machine.fitness, self.machine.peer_fitness):
+            self.handle(e.FitnessChanged(*fitness))
+        if self.domain.damaged:
+            self.handle(e.VolumeFailed(FAULT))
+        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, storage_waiting=self.host.storage == "hangs"))
 
     # ------------------------------------------------------------ the session, as in wire/session.py
 
@@ -146,7 +154,7 @@ class Engine(Process):
         self.contact_ns, self.lost_ns = self.loop.now, None
         match message:
             case m.HeartbeatAck():
-                pass
+                self._peer_fitness = message.fitness
             case m.Ack(epoch, part):
                 self.handle(e.Acked(epoch, part))
             case m.HelloAck(_, _, last_epoch, replica):
@@ -200,6 +208,10 @@ class Engine(Process):
         """Execute an instruction, and return its result if that must be the next event. Raises StateError."""
         host, domain = self.host, self.domain
         match step:
+            case e.Checkpoint() | e.Precopy() if domain.damaged:
+                return e.VolumeFailed(FAULT)
+            case e.Checkpoint() if host.storage == "hangs":
+                return e.StageFailed("The guest did not suspend.")
             case e.Checkpoint(arena):
                 self._arenas[arena], closed = domain.memory, domain.output_epoch if step.close_output else None
                 domain.buffering |= step.close_output

@@ -34,7 +34,6 @@ from tests.support.simulation.oracles import Data
 
 POLICY = FailoverPolicy(engine_restart_ns=15 * SECOND, late_fence_ns=5 * SECOND)  # the defaults
 PEER_TIMEOUT_NS = round(2.5 * SECOND)  # longer than the primary's, so that some faults affect only one side
-HEARTBEAT_ACK = m.HeartbeatAck(1, 0, None)
 
 
 class Epoch(NamedTuple):
@@ -130,7 +129,7 @@ class Secondary(Process):
         self.handle(ev.MessageReceived(session))
         match message:
             case m.Heartbeat() if not (machine.has_claimed or machine.state in PROMOTED):
-                reply(HEARTBEAT_ACK)
+                reply(m.HeartbeatAck(1, 0, None, fitness=self.host.fitness))
             case m.Query(epoch, part):
                 self.handle(ev.QueryReceived(session))
                 if self._is_missing(epoch):

@@ -111,8 +111,12 @@ class World(EventLoop, ABC):
                 network.dropped.add(message)
             case ["deliver", message]:
                 network.dropped.discard(message)
-            case ["state-dir", name, "works" | "full" | "unsynced" as condition]:
+            case ["state-dir", name, "works" | "full" | "unsynced" | "dead" as condition]:
                 host(name).store.condition = condition
+            case ["uplink", name, "up" | "down" as condition]:
+                host(name).uplink = condition == "up"
+            case ["storage", name, "works" | "hangs" | "fails" as condition]:
+                host(name).storage, host(name).storage_since_ns = condition, self.now
             case ["toolstack", name, "works" | "fails" as condition]:
                 host(name).start_fails = condition == "fails"
             case ["guest", name, "reboot" | "poweroff" as reason]:
@@ -139,6 +143,9 @@ class World(EventLoop, ABC):
         for host in self.hosts:
             host.frozen.clear()
             host.start_fails, host.store.condition = False, "works"
+            host.uplink, host.storage = True, "works"
+            if host.domain:
+                host.domain.damaged = False  # in place of the operator's check of its file systems
             host.power_on()
 
     def operate(self) -> None:

@@ -1,0 +1,152 @@
+"""An unfit owner in the primary's state machine: when it yields, and that it keeps the better copy."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from checkpointd.ha.ownership import LastYield, Ownership
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.scheduler import Fixed
+from checkpointd.primary.machine.yield_policy import CONFIRMATION_NS, FIRST_RETRY_NS, YieldPolicy
+from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence, Fitness, Resource
+from checkpointd.util.problem import Problem
+from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_next
+
+CAUSE = Problem("volume-error", "The cause.")
+NO_STORAGE = replace(FIT, storage=Evidence.of(CAUSE))
+NO_STATE = replace(FIT, state_directory=Evidence.of(CAUSE))
+NO_NETWORK = replace(FIT, client_network=Evidence.of(CAUSE))
+DUE = CONFIRMATION_NS
+HOUR = 3_600_000 * MS
+
+
+def unfit(own: Fitness, peer: Fitness = FIT, **changes: Any) -> PrimaryMachine:
+    """Return a protected machine with this evidence since time 0. No periodic checkpoint is due."""
+    machine = protected(interval=Fixed(HOUR), disks=True, **changes)
+    assert machine.handle(e.FitnessChanged(own, peer), 0) == []
+    return machine
+
+
+def tick(machine: PrimaryMachine, now: int, **fields: Any) -> list[type]:
+    return kinds(machine.handle(e.Tick(now, **fields), now))
+
+
+@pytest.mark.parametrize("own", [NO_STORAGE, NO_STATE, NO_NETWORK])
+def test_lasting_fault_hands_over_the_acked_epoch_and_reports_the_cause(own: Fitness) -> None:
+    machine = unfit(own)
+    epoch = machine.acked_epoch or 0
+    assert tick(machine, DUE - 1) == []
+    assert tick(machine, DUE) == [e.Warn, e.SendSwitchoverRequest]
+    assert machine.handle(e.SwitchoverAnswered(None), DUE) == [e.StoreHandover(epoch, own.fault)]
+    assert machine.handle(e.HandoverStored(epoch), DUE)[-1] == e.SendHandover(epoch, own.fault)
+    assert kinds(machine.handle(e.HandoverCompleted(), DUE)) == [e.Exit]
+    assert CAUSE.message in str(machine.reason)
+
+
+def test_yield_after_an_io_error_awaits_the_epoch_in_flight_and_captures_no_other() -> None:
+    machine, now = protected(), 100 * MS + DUE
+    machine.handle(e.FitnessChanged(FIT, FIT), 0)
+    last = send_next(machine)
+    assert machine.handle(e.VolumeFailed(CAUSE), 100 * MS) == []
+    assert tick(machine, now) == [e.QueryMissing, e.Warn, e.SendSwitchoverRequest]
+    assert machine.handle(e.SwitchoverAnswered(None), now) == []
+    assert machine.handle(e.Acked(last.epoch, 0), now)[-1] == e.StoreHandover(last.epoch, NO_STORAGE.fault)
+
+
+@pytest.mark.parametrize(
+    ("own", "peer", "lossless", "why"),
+    [
+        (NO_EVIDENCE, FIT, True, "None"),
+        (NO_NETWORK, NO_STATE, True, "unfit too"),
+        (NO_NETWORK, replace(FIT, storage=UNKNOWN), True, "has not confirmed"),
+        (NO_NETWORK, FIT, False, "--unsafe-output"),
+    ],
+)
+def test_yield_without_its_evidence_does_not_start(own: Fitness, peer: Fitness, lossless: bool, why: str) -> None:
+    machine = unfit(own, peer, lossless_failover=lossless)
+    assert tick(machine, 20 * DUE) == []
+    assert why in str(machine.yield_obstacle)
+
+
+@pytest.mark.parametrize("change", [e.FitnessChanged(FIT, FIT), e.FitnessChanged(NO_NETWORK, NO_NETWORK)])
+def test_change_of_evidence_before_the_handover_cancels_the_yield(change: e.FitnessChanged) -> None:
+    machine = unfit(NO_NETWORK)
+    tick(machine, DUE)
+    assert kinds(machine.handle(change, DUE)) == [e.Warn]
+    assert machine.handle(e.SwitchoverAnswered(None), DUE) == []
+
+
+def test_yield_that_the_standby_refuses_is_reported_and_retried() -> None:
+    machine = unfit(NO_NETWORK)
+    tick(machine, DUE)
+    assert kinds(machine.handle(e.SwitchoverAnswered(Problem("no-quorum", "No etcd.")), DUE)) == [e.SwitchoverFailed]
+    assert "No etcd." in str(machine.yield_obstacle)
+    assert e.SendSwitchoverRequest in tick(machine, DUE + FIRST_RETRY_NS)
+
+
+@pytest.mark.parametrize(
+    ("last", "own", "held"),
+    [
+        (Resource.CLIENT_NETWORK, NO_NETWORK, True),
+        (Resource.STORAGE, NO_NETWORK, True),
+        (Resource.STORAGE, NO_STORAGE, True),
+        (Resource.CLIENT_NETWORK, NO_STORAGE, False),
+    ],
+)
+def test_hold_down_delays_all_but_the_first_storage_fault(last: Resource, own: Fitness, held: bool) -> None:
+    policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(last, 0))
+    policy.own, policy.peer = own, FIT
+    policy.update(0, disconnected=False)
+    assert (policy.obstacle(HOUR - 1, has_replica=True) is not None) == held
+    assert policy.obstacle(HOUR, has_replica=True) is None
+
+
+def test_hold_down_of_an_earlier_boot_is_ignored() -> None:
+    record = Ownership("", last_yield=LastYield(Resource.STORAGE, HOUR, "first"))
+    assert (record.yield_since_boot("first"), record.yield_since_boot("second")) == (record.last_yield, None)
+
+
+@pytest.mark.parametrize(("own", "step"), [(NO_STORAGE, e.StoreHandover), (NO_NETWORK, e.Checkpoint)])
+def test_requested_switchover_skips_the_last_checkpoint_only_on_failed_storage(own: Fitness, step: type) -> None:
+    machine = unfit(own)
+    machine.handle(e.SwitchoverRequested(), MS)
+    assert kinds(machine.handle(e.SwitchoverAnswered(None), MS)) == [step]
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        e.Tick(100 * DUE, waiting_ns=4 * HOUR),
+        e.StageFailed("suspend", output_waiting=True),
+        e.VolumeFailed(CAUSE),
+        e.Unprotectable(CAUSE),
+        e.GuestEnded(EndReason.CRASH),
+        e.GuestEnded(EndReason.REBOOT),
+        e.StopRequested(),
+    ],
+    ids=repr,
+)
+def test_failed_storage_ends_the_replica_only_if_its_storage_has_failed_too(event: e.PrimaryEvent) -> None:
+    ending = {e.SendInvalidate, e.SendEnd, e.CaptureDisks}  # the last writes precede END
+    for peer in (NO_EVIDENCE, NO_NETWORK, NO_STORAGE):
+        steps = unfit(NO_STORAGE, peer).handle(event, 100 * DUE)
+        assert bool(ending & set(kinds(steps))) == (peer is NO_STORAGE)
+
+
+def test_waiting_storage_postpones_the_output_delay_limit() -> None:
+    machine = unfit(FIT)
+    assert tick(machine, DUE, waiting_ns=4 * HOUR, storage_waiting=True) == []
+    assert e.SendInvalidate in tick(machine, 2 * DUE, waiting_ns=4 * HOUR)
+
+
+def test_resync_from_failed_storage_starts_only_after_its_recovery() -> None:
+    machine = unfit(NO_STORAGE)
+    machine.handle(e.ReplicaRejected("audit"), 0)
+    assert e.CaptureDisks not in kinds(machine.handle(e.HelloAcked(True, False, has_replica=False), 0))
+    assert (tick(machine, HOUR), machine.state) == ([], PrimaryState.SYNCING)
+    assert kinds(machine.handle(e.FitnessChanged(FIT, FIT), HOUR)) == [e.CaptureDisks]
