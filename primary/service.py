@@ -190,7 +190,7 @@ class PrimaryService:
             replicated=replicated,
             unprotected=unprotected,
             term=stored.term,
-            handed_over=handover and e.SendHandover(handover.epoch, handover.fault),
+            handed_over=e.SendHandover(handover.epoch, handover.fault) if handover else None,
             last_yield=stored.yield_since_boot(boot_id()),
         )
         metrics.max_output_delay(options.max_output_delay)

@@ -659,6 +659,7 @@ class SecondaryMachine(MachineState):
             return
         assert self.claim is not None, "the state is `claiming`"
         assert self.committed is not None, "a claim requires an acked epoch"
+        fault = self.yielded_for
         self._write(
             ev.StoreClaim(
                 self.term,
@@ -668,7 +669,7 @@ class SecondaryMachine(MachineState):
                 complete=self.claim.complete and not defect,
                 handover=self.handover,
                 proof=self.claim.proof,
-                last_yield=self.yielded_for and LastYield(self.yielded_for.resource, self.peer.last_contact_ns),
+                last_yield=LastYield(fault.resource, self.peer.last_contact_ns) if fault else None,
             )
         )
 

@@ -97,7 +97,7 @@ class Engine(Process):
             replicated=before.replicated,
             unprotected=unprotected,
             term=self.term,
-            handed_over=handed_over and e.SendHandover(handed_over.epoch, handed_over.fault),
+            handed_over=e.SendHandover(handed_over.epoch, handed_over.fault) if handed_over else None,
             last_yield=before.yield_since_boot(host.boot_id),
         )
         if handed_over:
