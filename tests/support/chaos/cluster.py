@@ -33,8 +33,13 @@ MEAN_GAP = 1.0  # s between two faults
 SHORTEST, LONGEST = 0.2, 7.0  # s that a fault lasts: less and more than every heartbeat timeout
 
 
+def stamped(text: str) -> str:
+    """Return a line for a log."""
+    return f"{time.strftime('%H:%M:%S', time.gmtime())}.{int(time.time() % 1 * 1000):03} {text}\n"
+
+
 def log_line(text: str) -> None:
-    sys.stderr.write(f"{time.strftime('%H:%M:%S', time.gmtime())}.{int(time.time() % 1 * 1000):03} {text}\n")
+    sys.stderr.write(stamped(text))
 
 
 class Faults:

@@ -86,6 +86,12 @@ def in_box(**environment: str) -> Callable[[Callable[_Arguments, None]], Callabl
     return decorate
 
 
+def parse_status(output: str) -> dict[str, Any]:
+    """Return the document in the output of `status --json`, or {} if there is none."""
+    _, brace, text = output.partition("{")
+    return json.JSONDecoder().raw_decode(brace + text)[0] if brace else {}
+
+
 class Host(Machine):
     """A host whose state directory and volumes can fail. Such a fault outlasts a power cut; a pulled cable does not."""
 
@@ -122,9 +128,7 @@ class Host(Machine):
         return lambda: send(signal.SIGCONT)
 
     def cluster_status(self) -> dict[str, Any]:
-        """Return the output of `status --json`, or {} if it has printed none."""
-        _, brace, text = self.call("status", "status", "--json")[1].partition("{")
-        return json.JSONDecoder().raw_decode(brace + text)[0] if brace else {}
+        return parse_status(self.call("status", "status", "--json")[1])
 
     def wait_guest(self, name: str, **fields: object) -> dict[str, Any]:
         """Wait until `status` on this host shows a guest with these fields, and return all its fields."""
@@ -150,10 +154,10 @@ class Guest:
     uuid: str
     client: DurabilityClient
 
-    def wait_served(self) -> None:
+    def wait_served(self, limit: float = SETTLE_LIMIT) -> None:
         """Wait until a disk write that the client sends from now on is acknowledged."""
         saved = self.client.checker.saved
-        until(lambda: self.client.checker.saved > saved + 1, f"a disk write of {self.name}", SETTLE_LIMIT)
+        until(lambda: self.client.checker.saved > saved + 1, f"a disk write of {self.name}", limit)
 
 
 class Cluster(Closing):
@@ -273,17 +277,17 @@ class Cluster(Closing):
 
     # ------------------------------------------------------------ checks
 
-    def settle(self) -> list[str]:
-        """Wait until every guest is protected and has served its client. Return what is missing after SETTLE_LIMIT."""
+    def settle(self, limit: float = SETTLE_LIMIT, interval: float = STATUS_INTERVAL) -> list[str]:
+        """Wait until every guest is protected and has served its client. Return what is missing after `limit` s."""
         began = time.monotonic()
         while True:
+            time.sleep(interval)
             code, text = self.hosts[0].call("status", "status")
             unanswered = [guest.name for guest in self.guests if guest.client.last_reply < began]
             if code == 0 and not unanswered:
                 return []
-            if time.monotonic() > began + SETTLE_LIMIT:
-                return [f"not recovered within {SETTLE_LIMIT:g} s; no reply from {unanswered}:\n{text}"]
-            time.sleep(STATUS_INTERVAL)
+            if time.monotonic() > began + limit:
+                return [f"not recovered within {limit:g} s; no reply from {unanswered}:\n{text}"]
 
     def _collect_boots(self, host: Machine) -> None:
         """Find the boots of guests in a host's input logs. Call this before the host boots, which deletes them."""
@@ -292,6 +296,12 @@ class Cluster(Closing):
             with suppress(StateError):  # the power failed before its header was written
                 if inputlog.read(path).base_step == 0:
                     self._boots[uuid].add(int(started_ns) / 1e9)
+
+    def boots(self, guest: Guest) -> int:
+        """Return how often a guest has booted, including the first time."""
+        for host in self.hosts:
+            self._collect_boots(host)
+        return len(self._boots[guest.uuid])
 
     def violations(self) -> list[str]:
         """Return all that the clients and the hosts' logs show."""

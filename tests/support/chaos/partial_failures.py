@@ -1,0 +1,372 @@
+"""Injects partial failures into clusters, and verifies what `protected` promises (docs/reports/campaigns.md).
+
+    python -m tests.support.chaos.partial_failures DIRECTORY --seed 1 17 18 owner-uplink-down
+
+runs these rounds in new namespaces, and prints one line of JSON for each. A round has a new cluster, and its plan
+depends only on the seed and its number. DIRECTORY/ROUND keeps the logs of a round with a violation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import json
+import random
+import shutil
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from enum import Enum, auto
+from itertools import pairwise, product, takewhile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from checkpointd.ha.term import Cause
+from tests.support.chaos.cluster import stamped
+from tests.support.chaos.operators.machines import parse_in_box
+from tests.support.oracles import advice
+from tests.support.oracles.durability import GUEST_ERROR
+from tests.support.processes import WaitTimeoutError, until
+from tests.support.rigs import network
+from tests.support.rigs.faulty_storage import FaultyStorage
+from tests.support.rigs.fork_server import forking
+from tests.support.rigs.namespace_cluster import HOSTS, Cluster, Host, Repair, parse_status
+
+OWNER, STANDBY = HOSTS[:2]  # at the start of a round
+# s; the documented detection times: of an error or a lost carrier, of a silent agent or etcd, and of hung I/O
+ERROR, SILENCE, HANG = 5.0, 15.0, 20.0
+SERVE_LIMIT = 30.0  # s until a guest that must serve has done so; beyond every target
+BLOCKED_AFTER = 5.0  # s without service, after which the operator runs `status`
+PROTECT_LIMIT = 90.0  # s until a third host has replaced an unfit one, or a repaired cluster is healthy
+COMMAND_LIMIT = 40.0  # s; `failover --force` waits until the owner's heartbeat has expired
+POLL = 4.0  # s between two `status` commands, each of which costs as much CPU time as a second of the cluster
+FLAP = 3.0  # s for which a flapping carrier is lost, and then back
+
+
+class Part(Enum):
+    """What a fault affects."""
+
+    RESOURCE = auto()  # one that the guest needs, so an owner may yield
+    LINK = auto()  # the replication link; without a second one, a failover is permitted
+    AGENT = auto()  # the agent, or its access to etcd
+    OTHER = auto()  # nothing that another host could replace
+
+
+class Fault(NamedTuple):
+    part: Part
+    detection: float  # s
+    inject: Callable[[Cluster, Host], Repair]
+
+
+def _storage(name: str, method: Callable[..., None], *arguments: float) -> Callable[[Cluster, Host], Repair]:
+    def inject(_: Cluster, host: Host) -> Repair:
+        storage: FaultyStorage = getattr(host, f"{name}_storage")
+        method(storage, *arguments)
+        return storage.repair
+
+    return inject
+
+
+def _flap(_: Cluster, host: Host) -> Repair:
+    """Take the clients' carrier three times. It then stays lost, because nothing is promised between two losses."""
+
+    def flap() -> None:
+        for up in (True, False, True, False):
+            time.sleep(FLAP)
+            host.plug("users", up=up)
+
+    threading.Thread(target=flap, name="flap").start()
+    return host.pull_cable("users")
+
+
+def _one_way(cluster: Cluster, host: Host) -> Repair:
+    return cluster.cut(*((host.link, other.link) for other in cluster.hosts if other is not host))
+
+
+FAULTS = {
+    "client carrier lost": Fault(Part.RESOURCE, ERROR, lambda _, host: host.pull_cable("users")),
+    "client carrier flaps": Fault(Part.RESOURCE, 4 * FLAP + ERROR, _flap),
+    "volume fails": Fault(Part.RESOURCE, ERROR, _storage("volume", FaultyStorage.fail)),
+    "volume full": Fault(Part.RESOURCE, ERROR, _storage("volume", FaultyStorage.fail, errno.ENOSPC)),
+    "volume hangs": Fault(Part.RESOURCE, HANG, _storage("volume", FaultyStorage.hang)),
+    "volume busy": Fault(Part.OTHER, HANG, _storage("volume", FaultyStorage.delay, 0.1)),
+    "state directory fails": Fault(Part.RESOURCE, ERROR, _storage("state", FaultyStorage.fail)),
+    "state directory full": Fault(Part.RESOURCE, ERROR, _storage("state", FaultyStorage.fill)),
+    "state directory hangs": Fault(Part.RESOURCE, HANG, _storage("state", FaultyStorage.hang)),
+    "replication carrier lost": Fault(Part.LINK, ERROR, lambda _, host: host.pull_cable("link")),
+    "replication link one-way": Fault(Part.LINK, ERROR, _one_way),
+    "agent hangs": Fault(Part.AGENT, SILENCE, lambda _, host: host.freeze("agent")),
+    "etcd unreachable": Fault(Part.AGENT, SILENCE, Cluster.cut_etcd),
+    "etcd link one-way": Fault(Part.AGENT, SILENCE, lambda cluster, host: cluster.cut_etcd(host, only_replies=True)),
+    "etcd alarm": Fault(Part.OTHER, SILENCE, lambda cluster, _: cluster.etcd_alarm()),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    faults: Sequence[tuple[str, str]]  # a key of FAULTS, and a host
+    hosts: int = 2
+    links: int = 1  # with 2, the clients' network is the second replication link
+    mode: str = "remus"
+    victim: str = "host"  # of the power cut, as a field of the guest in `status`: "host" or "standby"
+    always_cut: bool = False  # also if no host reports `protected`, to reach blocked states
+
+    @classmethod
+    def draw(cls, seed: int, number: int) -> Plan:
+        """The first fault takes each value in turn. A quarter of the rounds have a second one."""
+        rng, every = random.Random(f"{seed} {number}"), list(product(FAULTS, (OWNER, STANDBY)))
+        name, _ = first = every[number % len(every)]
+        different = rng.choice([each for each in every if each[0].split()[0] != name.split()[0]])
+        (faults,) = rng.choices([[first], [first, different], [(name, STANDBY), (name, OWNER)]], [75, 15, 10])
+        mode, victim = "colo" if rng.random() < 0.2 else "remus", rng.choice(("host", "standby"))
+        return cls(faults, rng.choice((2, 3)), rng.choice((1, 2)), mode, victim, rng.random() < 0.25)
+
+    def hosts_with(self, *parts: Part) -> set[str]:
+        return {host for name, host in self.faults if FAULTS[name].part in parts}
+
+    @property
+    def loses_replication(self) -> bool:
+        has_second = self.links > 1 and not any(name.startswith("client") for name, _ in self.faults)
+        return bool(self.hosts_with(Part.LINK)) and not has_second
+
+    @property
+    def may_leave(self) -> set[str]:
+        """The hosts from which the faults may move the guest, once each."""
+        return self.hosts_with(Part.RESOURCE) | ({OWNER} if self.loses_replication else set())
+
+    @property
+    def has_replacement(self) -> bool:
+        """Whether a third host must take the place of the faulty one."""
+        (name, host), *further = self.faults
+        if host == OWNER:  # the space for its records is reserved, so it need not yield to a full file system
+            unfit = FAULTS[name].part is Part.RESOURCE and name != "state directory full"
+        else:
+            unfit = FAULTS[name].part is not Part.OTHER
+        return unfit and self.hosts == len(HOSTS) and not further
+
+
+# Failures that were once handled wrongly.
+DIRECTED = {
+    "owner-uplink-down": Plan([("client carrier lost", OWNER)]),
+    "owner-disk-hangs": Plan([("volume hangs", OWNER)]),
+    "owner-state-full": Plan([("state directory full", OWNER)], victim="standby", always_cut=True),
+    "link-cut": Plan([("replication carrier lost", OWNER)]),
+    "standby-without-etcd": Plan([("etcd unreachable", STANDBY)]),
+    "standby-disk-hangs": Plan([("volume hangs", STANDBY)], hosts=3),
+    "etcd-nospace": Plan([("etcd alarm", OWNER)]),
+}
+
+
+def moves_without_cause(plan: Plan, owners: Sequence[str], powered_off: str | None) -> list[str]:
+    """Return the changes of the owner that neither a fault nor the power cut explains. `owners`: of each term."""
+    causes = Counter([*plan.may_leave, powered_off])
+    found = []
+    for old, new in pairwise(owners):
+        if old != new:
+            causes[old] -= 1
+            shared = any({(name, old), (name, new)} <= set(plan.faults) for name in FAULTS)
+            if causes[old] < 0 or (shared and old != powered_off and not plan.loses_replication):
+                found.append(f"from {old} to {new}")
+    return found
+
+
+@dataclass(slots=True)
+class Result:
+    name: str
+    plan: Plan
+    seconds: float = 0.0
+    stall: float | None = None  # s; the client's longest wait between the injection and any power cut
+    promised: bool = False  # a host has reported `protected` during the fault, and the power was cut
+    moves: int = 0
+    moves_without_cause: int = 0
+    blocked: list[str] = field(default_factory=list)  # the codes of the problems whose advice was followed
+    violations: list[str] = field(default_factory=list)
+
+
+class ViolationError(Exception):
+    """Ends a round."""
+
+
+class Round:
+    def __init__(self, cluster: Cluster, result: Result, log: Callable[[str], object]) -> None:
+        self._cluster, self._result, self._plan, self._log = cluster, result, result.plan, log
+        self._hosts = {host.name: host for host in cluster.hosts}
+        self._guest = cluster.add_guest(self._hosts[OWNER], "--standby", STANDBY, "--mode", self._plan.mode)
+        self._names = {host["id"]: host["name"] for host in cluster.hosts[0].cluster_status()["hosts"]}
+        self._views: dict[str, dict[str, Any]] = {}  # the guest in the last `status` of each host
+        self._powered_off: str | None = None
+
+    def run(self) -> None:
+        """Fill in the result. Raises ViolationError."""
+        plan = self._plan
+        self._require_served("before the fault")
+        self._guest.client.longest_wait = 0.0
+        self._log(f"inject {plan.faults}")
+        repairs = [FAULTS[name].inject(self._cluster, self._hosts[host]) for name, host in plan.faults]
+        time.sleep(max(FAULTS[name].detection for name, _ in plan.faults))
+        self._check_during_fault()
+
+        found = self._violations()
+        overridden = self._follow_advice()
+        self._log("repair")
+        for repair in reversed(repairs):
+            repair()
+        if not overridden:  # an override may lose writes, and needs further commands
+            if self._powered_off:
+                self._cluster.power_on(self._hosts[self._powered_off])
+            found = self._cluster.settle(PROTECT_LIMIT, POLL) + self._violations()
+        self._result.violations += found
+        self._count_moves()
+
+    def _check_during_fault(self) -> None:
+        plan, view = self._plan, self._reported_protected()
+        if view or len(plan.faults) == 1:
+            self._require_served("although a host reports `protected`" if view else "after a single fault")
+            self._result.stall = round(self._guest.client.longest_wait, 1)
+            self._require_memory("by the fault")
+        if len(plan.faults) == 1 and plan.hosts_with(Part.LINK) and plan.links > 1 and (not view or view["term"] > 2):
+            raise ViolationError("replication has not continued over the second link")
+        deadline = time.monotonic() + PROTECT_LIMIT
+        while plan.has_replacement and not view:
+            if time.monotonic() > deadline:
+                raise ViolationError("the third host has not replaced the unfit one")
+            time.sleep(POLL)
+            view = self._reported_protected(self._cluster.hosts[-1:])
+        if view:
+            self._result.promised = True
+            self._cut_power(view[plan.victim])
+            self._require_served(f"after `protected` and a power cut of {self._powered_off}")
+            self._require_memory(f"after `protected` and a power cut of {self._powered_off}")
+        elif plan.always_cut and self._views:
+            latest = max(self._views.values(), key=lambda each: each["term"])
+            self._cut_power(latest[plan.victim] or latest["host"])
+
+    def _cut_power(self, name: str) -> None:
+        self._log(f"cut the power of {name}")
+        self._powered_off = name
+        self._hosts[name].cut_power()
+
+    def _reported_protected(self, hosts: Sequence[Host] = ()) -> dict[str, Any] | None:
+        """Run `status` on these hosts at once, or on all. Return the guest as soon as one shows it as protected."""
+        self._views = {}
+        pending = [host.start("status", "status", "--json") for host in hosts or self._cluster.hosts if host.on]
+        with suppress(WaitTimeoutError):  # it may wait for a hung state directory
+            while pending:
+                until(lambda: any(each.code is not None for each in pending), "`status`", HANG)
+                pending.remove(done := next(each for each in pending if each.code is not None))
+                for view in parse_status(done.text()).get("guests", ()):
+                    self._views[done.host.name] = view
+                    fields = (view[key] for key in ("state", "host", "standby", "term", "detail"))
+                    self._log(f"{done.host.name} shows: {' '.join(map(str, fields))}")
+                    if view["state"] == "protected":
+                        return dict(view)
+        return None
+
+    def _is_served(self, limit: float) -> bool:
+        with suppress(WaitTimeoutError):
+            self._guest.wait_served(limit)
+            return True
+        return False
+
+    def _require_served(self, when: str) -> None:
+        if not self._is_served(SERVE_LIMIT):
+            self._reported_protected()  # for the log
+            raise ViolationError(f"the client is not served {when}")
+
+    def _require_memory(self, when: str) -> None:
+        if self._cluster.boots(self._guest) > 1 or self._guest.client.checker.rollbacks:
+            raise ViolationError(f"the guest's memory was lost {when}")
+
+    def _violations(self) -> list[str]:
+        """Return those of the client and the logs. Without a fit standby, an I/O error may reach the guest."""
+        faults = self._plan.faults
+        may_fail = len(faults) > 1 and any(name in ("volume fails", "volume full") for name, _ in faults)
+        return [text for text in dict.fromkeys(self._cluster.violations()) if not (may_fail and GUEST_ERROR in text)]
+
+    def _follow_advice(self) -> bool:
+        """Follow the advice of each host that shows a blocked guest. Return whether a command has changed the state."""
+        if self._result.promised:
+            return False
+        served = self._is_served(BLOCKED_AFTER)
+        if not served or self._powered_off:
+            self._reported_protected()
+        views = {name: view for name, view in self._views.items() if view["state"] in ("blocked", "unknown")}
+        self._result.blocked = sorted({view["detail"]["code"] for view in views.values() if view["detail"]})
+        guest, first = self._guest.name, [advice.Step(name, "status") for name in views]
+        if served:  # the owner is alive, so the override must be refused
+            first += [advice.Step(name, f"failover {guest} --force") for name in views if name != views[name]["host"]]
+        trail = advice.follow(first, guest, [name for name, host in self._hosts.items() if host.on], self._command)
+        if trail.circle:
+            raise ViolationError(f"the advice leads in a circle: {', '.join(map(str, trail.circle))}")
+        if served and len(self._plan.faults) == 1 and trail.succeeded and "failover" in trail.succeeded.command:
+            raise ViolationError(f"accepted while the owner serves its client: {trail.succeeded}")
+        return trail.succeeded is not None
+
+    def _command(self, step: advice.Step) -> tuple[int, str]:
+        words = step.command.split()
+        if words[0] in ("switchover", "start", "protect", "drain"):
+            words += ("--timeout", "10s")
+        program = self._hosts[step.host].start(words[0], *words)
+        with suppress(WaitTimeoutError):
+            until(lambda: program.code is not None, str(step), COMMAND_LIMIT)
+        code = 1 if program.code is None else program.code
+        program.signal(signal.SIGKILL)
+        self._log(f"{step}: exit code {code}\n{program.text()}")
+        return code, program.text()
+
+    def _count_moves(self) -> None:
+        records = self._cluster.records()[self._guest.uuid]
+        self._log(f"terms: {[(self._names[record.owner], record.cause.value) for record in records]}")
+        automatic = takewhile(lambda record: record.cause is not Cause.FORCED, records)
+        owners = [self._names[record.owner] for record in automatic]
+        found = moves_without_cause(self._plan, owners, self._powered_off)
+        self._result.moves = sum(old != new for old, new in pairwise(owners))
+        self._result.moves_without_cause = len(found)
+        self._result.violations += (f"a move without a cause, {text}" for text in found)
+
+
+def run_round(directory: Path, plan: Plan) -> Result:
+    """Run a round in a new directory and network namespace. An error of the rig counts as a violation."""
+    result, began = Result(directory.name, plan), time.monotonic()
+    directory.mkdir(parents=True)
+
+    def join(host: Host) -> Sequence[str]:
+        return "--address", ",".join((host.link, host.client_address)[: plan.links])
+
+    with (directory / "round.log").open("w", buffering=1) as log, network.Host() as switch, switch.entered():
+        try:
+            with Cluster(directory, plan.hosts, join=join) as cluster:
+                Round(cluster, result, lambda text: log.write(stamped(text))).run()
+        except ViolationError as error:
+            result.violations.append(str(error))
+        except Exception:
+            result.violations.append(traceback.format_exc())
+        result.seconds = round(time.monotonic() - began, 1)
+        log.write(stamped(str(result)))
+    if not result.violations:
+        shutil.rmtree(directory)
+    return result
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.partial_failures", description=__doc__)
+    parser.add_argument("directory", type=Path, help="its path must be absolute, and short enough for Unix sockets")
+    parser.add_argument("rounds", nargs="+", help=f"numbers, or: {', '.join(DIRECTED)}")
+    parser.add_argument("--seed", type=int, default=1)
+    options = parse_in_box(parser)
+    with forking():
+        for name in options.rounds:
+            plan = DIRECTED.get(name) or Plan.draw(options.seed, int(name))
+            sys.stdout.write(json.dumps(asdict(run_round(options.directory / name, plan))) + "\n")
+            sys.stdout.flush()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
