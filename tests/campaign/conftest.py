@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.getgroup("kills and cluster faults").addoption(
         "--one-in", type=int, default=1, metavar="N", help="run one in N kills or faults; only 1 updates the report"
+    )
+    parser.getgroup("partial failures").addoption(
+        "--clusters", type=int, default=3 * (os.cpu_count() or 1), help="clusters at once (default: %(default)s)"
     )
     group = parser.getgroup("random operators")
     group.addoption("--seeds", default="1-24", help="seeds to run, such as 3 or 1-24 (default: %(default)s)")

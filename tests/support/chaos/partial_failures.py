@@ -3,7 +3,8 @@
     python -m tests.support.chaos.partial_failures DIRECTORY --seed 1 17 18 owner-uplink-down
 
 runs these rounds in new namespaces, and prints one line of JSON for each. A round has a new cluster, and its plan
-depends only on the seed and its number. DIRECTORY/ROUND keeps the logs of a round with a violation.
+depends only on the seed and its number. DIRECTORY/ROUND has its log, and after a violation those of the hosts. A round
+whose directory exists is skipped, so several processes can share one list.
 """
 
 from __future__ import annotations
@@ -332,9 +333,8 @@ class Round:
 
 
 def run_round(directory: Path, plan: Plan) -> Result:
-    """Run a round in a new directory and network namespace. An error of the rig counts as a violation."""
+    """Run a round in an empty directory and a new network namespace. An error of the rig counts as a violation."""
     result, began = Result(directory.name, plan), time.monotonic()
-    directory.mkdir(parents=True)
 
     def join(host: Host) -> Sequence[str]:
         return "--address", ",".join((host.link, host.client_address)[: plan.links])
@@ -345,12 +345,13 @@ def run_round(directory: Path, plan: Plan) -> Result:
                 Round(cluster, result, lambda text: log.write(stamped(text))).run()
         except ViolationError as error:
             result.violations.append(str(error))
-        except Exception:
+        except Exception:  # noqa: BLE001 - the other rounds continue
             result.violations.append(traceback.format_exc())
         result.seconds = round(time.monotonic() - began, 1)
         log.write(stamped(str(result)))
     if not result.violations:
-        shutil.rmtree(directory)
+        for path in directory.glob("*/"):
+            shutil.rmtree(path)
     return result
 
 
@@ -363,6 +364,10 @@ def main() -> int:
     with forking():
         for name in options.rounds:
             plan = DIRECTED.get(name) or Plan.draw(options.seed, int(name))
+            try:
+                (options.directory / name).mkdir(parents=True)
+            except FileExistsError:
+                continue
             sys.stdout.write(json.dumps(asdict(run_round(options.directory / name, plan))) + "\n")
             sys.stdout.flush()
     return 0

@@ -54,7 +54,7 @@ memory = {MEMORY}
 {TSC}
 vif = ["bridge=guests,mac={MAC}"]
 disk = ["format=raw,vdev={DISK},access=rw,script=block-checkpointd,target={DRIVE}"]
-extra = "console=hvc0 quiet rdinit=/init disk={DISK} address={ADDRESS}/24"
+extra = "console=hvc0 quiet sysctl.kernel.dmesg_restrict=0 rdinit=/init disk={DISK} address={ADDRESS}/24"
 """
 
 

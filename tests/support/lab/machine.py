@@ -16,7 +16,7 @@ from typing import IO
 
 from tests.support.lab import fence, image, requirements, switch
 from tests.support.lab.detached import WAIT_LIMIT, Process, Record
-from tests.support.lab.paths import HOSTS, LINK_NET, LabError, Place, Suite
+from tests.support.lab.paths import HOSTS, LINK_NET, SECOND_LINK_NET, LabError, Place, Suite
 from tests.support.lab.requirements import run
 
 BOOT_LIMIT = 900.0  # s from power-on to a working `xl`; 40 s for one host when idle, 100 s for two on two cores
@@ -177,6 +177,20 @@ class Machine:
             "-serial",
             f"file:{self.serial}",
         ]
+
+    def second_link_devices(self) -> list[str]:
+        """Return the `devices` of power_on() for a second replication link."""
+        (peer,) = (Machine(self.place, name) for name in HOSTS if name != self.name)
+        ends = f"local.path={self._file('link2')},remote.path={peer._file('link2')}"
+        card = f"e1000,netdev=link2,mac=52:54:00:00:03:{HOSTS[self.name]:02x}"
+        return ["-netdev", f"dgram,id=link2,local.type=unix,remote.type=unix,{ends}", "-device", card]
+
+    def configure_second_link(self) -> str:
+        """Give the host an address on that link until its next boot, and return the address."""
+        address = f"{SECOND_LINK_NET}.{HOSTS[self.name]}"
+        card = self.ssh("grep -l ^52:54:00:00:03: /sys/class/net/*/address").out.split("/")[-2]
+        self.ssh(f"ip link set {card} up && ip addr add {address}/24 dev {card}")
+        return address
 
     def _forwarded_port(self) -> int:
         """Return the local port that QEMU has chosen to forward to ssh."""

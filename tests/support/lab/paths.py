@@ -20,6 +20,7 @@ ENVIRONMENT = "CHECKPOINTD_LAB_DIR"
 
 HOSTS = {"a": 1, "b": 2}  # name: last byte of its address on the replication link
 LINK_NET = "198.18.0"  # from the unrouted benchmark range (RFC 2544)
+SECOND_LINK_NET = "198.18.1"
 GUEST_NET = "10.77.0"  # dom0 is .1 on both hosts, so that a guest still reaches it after a failover
 
 _SOCKET_PATH = 107  # maximum path length of a Unix socket (unix(7))

@@ -89,3 +89,11 @@ def check_books(wire: Wire, confirmed: Sequence[int]) -> None:
         _teller, *counts = map(int, row.split("|"))
         assert counts[0] in (least, least + 1), f"{least} were confirmed, and the database has {row}"
         assert len(set(counts)) == 1, f"partial transaction: {row}"
+
+
+def kernel_log(wire: Wire) -> str:
+    """Return the log in the memory of the guest's kernel. Unlike the console, it moves with the guest."""
+    dump = "COPY (SELECT WHERE false) TO PROGRAM '/bin/busybox dmesg >/dev/shm/dmesg'"
+    text = wire.run(*PSQL, "--tuples-only", "--no-align", "-c", dump, "-c", "SELECT pg_read_file('/dev/shm/dmesg')")
+    assert text.strip(), "the kernel's log is empty"
+    return text

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import subprocess
 import sys
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -34,7 +35,8 @@ EVIDENCE = {
     "checkpointd.log": f"tail -n 400 {daemons.LOGS}/*.log; tail -n 50 {daemons.LOGS}/*.code",
     "consoles.log": "cd /var/log/xen/console && head -n 300 *.log && tail -n 300 *.log",
     "xl.log": "xl list -v; xl dmesg | tail -n 200; tail -n 60 /var/log/xen/xl-*.log",
-    "cluster.log": "journalctl -u 'checkpointd*' -o short-iso-precise --no-pager -n 3000; checkpointd status",
+    "cluster.log": "journalctl -u 'checkpointd*' -o short-iso-precise --no-pager -n 20000",
+    "status.log": "nice -n -18 checkpointd status",
     "system.log": "dmesg | tail -n 100; journalctl -n 200 --no-pager; ps axf; free -m",
 }
 LOG_TAILS = {"serial.log": 4, "consoles.log": 6, "checkpointd.log": 16}  # lines per file in the failure report
@@ -278,7 +280,7 @@ def collect(item: pytest.Item, hosts: dict[str, Machine]) -> Path:
         for file, command in EVIDENCE.items():
             try:
                 (into / f"{name}-{file}").write_text(host.ssh(command, check=False, timeout=120).out)
-            except (LabError, OSError) as error:
+            except (LabError, OSError, subprocess.TimeoutExpired) as error:
                 (into / f"{name}-{file}").write_text(f"not available: {error}\n")
     return into
 

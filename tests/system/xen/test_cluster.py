@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -23,14 +25,16 @@ from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.lab import database, image, machine, requirements
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.database import BOOTED, DATABASE, SIZE
+from tests.support.lab.guests import MAC
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, Place
 from tests.support.lab.rig import EPOCH_MEMORY, FAILOVER_LIMIT, PEER_TIMEOUT, PROTECT_LIMIT, RELAXED_TIMEOUTS, Rig
 from tests.support.lab.switch import Wire
-from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books
+from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books, kernel_log
 
 BOOKINGS = 3  # per teller, after each step
 THIS_MACHINE = "10.0.2.2"  # as the hosts reach its loopback address, through QEMU's user network
+IO_ERROR = re.compile(r".*(?:I/O [Ee]rror|error, dev |EXT4-fs error).*")  # a line of a kernel's log
 CONFIGURATION: dict[str, Mapping[str, object]] = {
     "primary": RELAXED_TIMEOUTS,
     "secondary": {"peer-timeout": PEER_TIMEOUT, "receive-buffer": EPOCH_MEMORY},
@@ -53,7 +57,8 @@ def power_on(lab: Place, drives: Mapping[str, Path], pytestconfig: pytest.Config
 
     def power_on(host: Machine) -> None:
         suite = SUITES[suites[host.name]]
-        host.power_on(suite, image.ensure(lab, suite, print), devices=database.built_in(drives[host.name]))
+        devices = [*database.built_in(drives[host.name]), *host.second_link_devices()]
+        host.power_on(suite, image.ensure(lab, suite, print), devices=devices)
 
     return power_on
 
@@ -98,14 +103,29 @@ def etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
         yield cluster.start()
 
 
+def progress(text: str) -> None:
+    """Print a line with the time, as in the hosts' journals."""
+    sys.stdout.write(f"{time.strftime('%H:%M:%S', time.gmtime())} {text.rstrip()}\n")
+    sys.stdout.flush()
+
+
 def checkpointd(host: Machine, arguments: str) -> None:
     """Run a command that must succeed, and log it with its output."""
     began = time.monotonic()
     # The daemons saturate the emulated processor. At the default priority, a command would take minutes to start.
     result = host.ssh(f"nice -n -18 checkpointd {arguments}", timeout=PROTECT_LIMIT + 60)
-    sys.stdout.write(
-        f"{host.name}# checkpointd {arguments} ({time.monotonic() - began:.0f} s)\n{result.out}{result.err}"
-    )
+    progress(f"{host.name}# checkpointd {arguments} ({time.monotonic() - began:.0f} s)\n{result.out}{result.err}")
+
+
+def protect_database(rig: Rig, etcd: EtcdCluster, wire: Wire, addresses: Callable[[Machine], str]) -> None:
+    """Boot the guest on host a, let both hosts join the cluster with these addresses, and protect the guest."""
+    running, urls = rig.create(DATABASE, ticks=0), etcd.endpoints.replace("127.0.0.1", THIS_MACHINE)
+    for host in (rig.b, rig.a):
+        host.put("/root", etcd.directory.with_name("tls") / host.name)
+        checkpointd(host, f"cluster join --etcd {urls} --address {addresses(host)} --certificates /root/{host.name}")
+    running.console.wait_for("database system is ready to accept connections", BOOTED)
+    wire.run(*PSQL, f"--command={TABLES}")
+    checkpointd(rig.b, f"protect {DATABASE.name} --interval 1s --standby b --overwrite --timeout {PROTECT_LIMIT:.0f}s")
 
 
 def wait_commits(tellers: Sequence[Teller]) -> None:
@@ -121,19 +141,11 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
     wire: Wire,
     drives: Mapping[str, Path],
     power_on: Callable[[Machine], None],
-    tmp_path: Path,
     record_property: Callable[[str, object], None],
 ) -> None:
     a, b, name = hosts["a"], hosts["b"], DATABASE.name
     with Rig(a, b) as rig, ExitStack() as working:
-        running = rig.create(DATABASE, ticks=0)
-        for host in (b, a):
-            host.put("/root", tmp_path / "tls" / host.name)
-            urls = etcd.endpoints.replace("127.0.0.1", THIS_MACHINE)
-            checkpointd(host, f"cluster join --etcd {urls} --address {host.address} --certificates /root/{host.name}")
-        running.console.wait_for("database system is ready to accept connections", BOOTED)
-        wire.run(*PSQL, f"--command={TABLES}")
-        checkpointd(b, f"protect {name} --interval 1s --standby b --overwrite --timeout {PROTECT_LIMIT:.0f}s")
+        protect_database(rig, etcd, wire, lambda host: host.address)
         tellers = [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
         wait_commits(tellers)
 
@@ -168,4 +180,67 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
         console.wait_for("database system was shut down at", BOOTED)
         console.wait_for("database system is ready to accept connections", BOOTED)
         check_books(wire, confirmed)
+    record_property("confirmed_commits", sum(confirmed))
+
+
+def replication(host: Machine) -> dict[str, Any]:
+    """Return the status of the guest's primary, from `status` on this host. A busy primary may miss a request."""
+    deadline = time.monotonic() + FAILOVER_LIMIT
+    while True:
+        result = host.ssh("nice -n -18 checkpointd status --json", check=False)  # a degraded cluster gives code 1
+        (guest,) = json.loads(result.out)["guests"]
+        progress(f"{host.name} shows: {guest['state']} on {guest['host']}, term {guest['term']}, {guest['detail']}")
+        if guest["primary"]:
+            return dict(guest["primary"])
+        assert time.monotonic() < deadline, result.out
+
+
+@pytest.mark.loses_host
+def test_database_survives_pulled_cables_and_a_failed_volume_without_an_operator(
+    hosts: Mapping[str, Machine], etcd: EtcdCluster, wire: Wire, record_property: Callable[[str, object], None]
+) -> None:
+    """After `protect`, commands only read the status. In this order, the faults need only one further sync."""
+    a, b, tellers = hosts["a"], hosts["b"], list[Teller]()
+
+    def fail(host: Machine, command: str, fault: str) -> str:
+        """Cause a fault in QEMU's monitor, and return the name of the host that then serves the tellers."""
+        progress(f"{fault} on {host.name}: {command}")
+        began = time.monotonic()
+        assert host.monitor(command) == ""
+        wait_commits(tellers)
+        seconds, serving = round(time.monotonic() - began), wire.seen(lambda frame: frame.source == MAC)[-1].host
+        progress(f"after {seconds} s, {serving} has confirmed {BOOKINGS} further commits on each connection")
+        record_property(f"{fault}_s", seconds)
+        return serving
+
+    with Rig(a, b) as rig, ExitStack() as working:
+        protect_database(rig, etcd, wire, lambda host: f"{host.address},{host.configure_second_link()}")
+        tellers += [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
+        wait_commits(tellers)
+
+        before = replication(b)
+        assert fail(a, "set_link link off", "replication_cable") == "a"
+        after = replication(b)
+        progress(f"links: {after['links']}")
+        a.monitor("set_link link on")
+
+        checkpointd(b, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
+        assert fail(a, "set_link wire off", "client_cable") == "b"
+        a.monitor("set_link wire on")
+
+        checkpointd(a, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
+        # The NVMe controller stays, and fails each request.
+        assert fail(b, f"drive_del {DATABASE.name}", "volume_errors") == "a"
+
+        working.close()
+        confirmed = [teller.confirmed for teller in tellers]
+        check_books(wire, confirmed)
+        wire.run(*PSQL, f"--command={CHECK}")
+        progress(f"the database is intact, and has all {sum(confirmed)} confirmed commits")
+        checkpointd(a, f"history {DATABASE.name}")
+        assert IO_ERROR.findall(kernel_log(wire)) == []
+        assert IO_ERROR.search(b.ssh("dmesg").out), "the volume of host b has returned no error"
+    # These come last, so that one run of half an hour shows the outcome of all three faults.
+    assert [link["active"] for link in after["links"]] == [False, True]
+    assert (after["term"], after["since"]) == (before["term"], before["since"]), "the replication cable caused a sync"
     record_property("confirmed_commits", sum(confirmed))
