@@ -40,8 +40,8 @@ from tests.support.rigs.fork_server import forking
 from tests.support.rigs.namespace_cluster import HOSTS, Cluster, Host, Repair, parse_status
 
 OWNER, STANDBY = HOSTS[:2]  # at the start of a round
-# s; the documented detection times: of an error or a lost carrier, of a silent agent or etcd, and of hung I/O
-ERROR, SILENCE, HANG = 5.0, 15.0, 20.0
+# s; the documented detection times: of an error or a lost carrier, of an unresponsive agent or etcd, and of hung I/O
+ERROR, NO_REPLY, HANG = 5.0, 15.0, 20.0
 SERVE_LIMIT = 30.0  # s until a guest that must serve has done so; beyond every target
 BLOCKED_AFTER = 5.0  # s without service, after which the operator runs `status`
 PROTECT_LIMIT = 90.0  # s until a third host has replaced an unfit one, or a repaired cluster is healthy
@@ -102,10 +102,10 @@ FAULTS = {
     "state directory hangs": Fault(Part.RESOURCE, HANG, _storage("state", FaultyStorage.hang)),
     "replication carrier lost": Fault(Part.LINK, ERROR, lambda _, host: host.pull_cable("link")),
     "replication link one-way": Fault(Part.LINK, ERROR, _one_way),
-    "agent hangs": Fault(Part.AGENT, SILENCE, lambda _, host: host.freeze("agent")),
-    "etcd unreachable": Fault(Part.AGENT, SILENCE, Cluster.cut_etcd),
-    "etcd link one-way": Fault(Part.AGENT, SILENCE, lambda cluster, host: cluster.cut_etcd(host, only_replies=True)),
-    "etcd alarm": Fault(Part.OTHER, SILENCE, lambda cluster, _: cluster.etcd_alarm()),
+    "agent hangs": Fault(Part.AGENT, NO_REPLY, lambda _, host: host.freeze("agent")),
+    "etcd unreachable": Fault(Part.AGENT, NO_REPLY, Cluster.cut_etcd),
+    "etcd link one-way": Fault(Part.AGENT, NO_REPLY, lambda cluster, host: cluster.cut_etcd(host, only_replies=True)),
+    "etcd alarm": Fault(Part.OTHER, NO_REPLY, lambda cluster, _: cluster.etcd_alarm()),
 }
 
 
@@ -247,6 +247,8 @@ class Round:
         elif plan.always_cut and self._views:
             latest = max(self._views.values(), key=lambda each: each["term"])
             self._cut_power(latest[plan.victim] or latest["host"])
+            if len(plan.faults) == 1 and plan.hosts_with(Part.RESOURCE) and self._powered_off != latest["host"]:
+                self._require_served("after the loss of the standby, although the owner reaches etcd")
 
     def _cut_power(self, name: str) -> None:
         self._log(f"cut the power of {name}")

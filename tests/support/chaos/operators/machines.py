@@ -374,6 +374,6 @@ def create_bridge() -> None:
     """Create the bridges that connect all hosts."""
     run("ip", "link", "set", "lo", "up")
     for bridge in (BRIDGE, CLIENT_BRIDGE):
-        # Without an address of its own, a bridge takes that of a port.
+        # Without a fixed address, a bridge takes that of a port.
         run("ip", "link", "add", bridge, "address", "02:00:00:00:00:fe", "up", "type", "bridge")
     run("ip", "addr", "add", f"{GATEWAY}/24", "dev", CLIENT_BRIDGE)
