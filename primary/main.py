@@ -105,8 +105,14 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                 start_gate.wait(records, info.uuid, log.error, lambda: stop.requested, run_dir=options.run_dir)
                 if not arbiter.completes_reboot(stopping=stop.requested):
                     return status.exit_code
+            if status.guest is EndReason.CRASH and not arbiter.handles_crash():
+                return status.exit_code
             if action is not NextAction.RESIZE:
                 hypervisor.handle_shutdown(info, status.guest)
+            if status.guest is EndReason.CRASH and _await_domain(
+                hypervisor, info.uuid, lambda: stop.requested, 0.0, other_than=info.domid
+            ):
+                action = NextAction.AWAIT_REBOOT  # on_crash has restarted it
             match action:
                 case NextAction.EXIT:
                     return status.exit_code
@@ -190,6 +196,8 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
             raise  # never protected here
     if (left := hypervisor.ended(uuid)) is not None:
         info, reason = left
+        if reason is EndReason.CRASH and not owner_arbiter(record.arbiter, record.term).handles_crash():
+            raise NoSuchDomainError(f"Domain {info.domid} ({info.name}) has crashed. See `checkpointd status`.")
         log.warning(
             "Domain %d (%s) ended while no primary was running: %s. The primary now completes that shutdown or "
             "reboot. Check the result with `xl list`.",

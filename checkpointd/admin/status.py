@@ -23,7 +23,7 @@ from checkpointd.daemon import runbook
 from checkpointd.daemon.states import GuestState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, Verdict, worst
 from checkpointd.ha import start_rules
-from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import selector
 from checkpointd.util.codec import serializable
@@ -35,6 +35,7 @@ SCHEMA: Final = 4  # of `status --json`; increases when a field is removed or ch
 ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
 # The reasons with which a secondary reports that protection was ended by request, and not by a fault.
 _ENDED_BY_REQUEST: Final[tuple[ProblemCode, ...]] = ("guest-ended", "protection-stopped", "evicted")
+_CRASHED: Final = Problem("guest-crashed", "The guest has crashed.", "Boot it here, and start its primary.")
 
 
 class Health(StrEnum):
@@ -102,6 +103,7 @@ def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequ
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
     protected = not critical and all(each.state in (GuestState.PROTECTED, GuestState.STOPPED) for each in guests)
     healthy = protected and all(host.up for host in hosts) and not (etcd and etcd.unhealthy)
+    healthy = healthy and not any(each.recent_crashes for each in guests)
     return Status(
         health=Health.HEALTHY if healthy else Health.CRITICAL if critical else Health.DEGRADED,
         protected=protected,
@@ -213,14 +215,21 @@ class _LocalGuest:
 
     def is_former(self, left_in_term: int | None) -> bool:
         """Return whether its protection was ended by request. `left_in_term`: when it has left the cluster, if ever."""
-        if self._has_primary or self._replica or self.split_brain or self._unreadable:
+        if self._has_primary or self._replica or self.split_brain or self._unreadable or self._has_crashed:
             return False
         if left_in_term is not None and self._term <= left_in_term:
             return True
         last = self._secondary
+        if last and last.verdict[0] is GuestState.BLOCKED:
+            return False
         if last is None or self._start_refusal() or self._local.now - last.since <= ENDED_LISTED_FOR:
             return False
         return last.state is SecondaryState.ENDED or (last.reason is not None and last.reason.code in _ENDED_BY_REQUEST)
+
+    @property
+    def _has_crashed(self) -> bool:
+        """Whether the last primary here has exited because the guest crashed."""
+        return any(record.crashed and record.copy is Copy.CURRENT for record in self._records)
 
     @property
     def _has_primary(self) -> bool:
@@ -240,6 +249,8 @@ class _LocalGuest:
             yield GuestState.UNKNOWN, self._primary_error
         elif self._blocked:
             yield GuestState.BLOCKED, self._blocked.problem
+        if self._has_crashed:
+            yield GuestState.BLOCKED, _CRASHED
         if primary := self._primary:
             yield _with_advice(primary)
             if primary.verdict[0] is GuestState.PROTECTED and not (primary.standby_ready or self._replica):
@@ -254,7 +265,8 @@ class _LocalGuest:
         """Return the names of the owner and the standby."""
         here, secondary = self._local.name, self._secondary
         standby = here if self._replica else self._primary.peer if self._primary else None
-        if self._has_primary or (secondary and secondary.state in (SecondaryState.ACTIVE, SecondaryState.ENDED)):
+        promoted = secondary and secondary.state in (SecondaryState.ACTIVE, SecondaryState.ENDED)
+        if self._has_primary or self._has_crashed or promoted:
             return here, standby
         return secondary.peer if secondary and secondary.peer else "unknown", standby
 

@@ -166,6 +166,8 @@ def _general_notes(status: Status) -> Iterator[str]:
         )
     if len({host.version for host in status.hosts if host.version}) > 1:
         yield f"Versions differ: {', '.join(f'{host.name} {host.version}' for host in status.hosts if host.version)}."
+    if crashed := [guest.name for guest in status.guests if guest.recent_crashes]:
+        yield f"Crashed recently: {', '.join(crashed)}. See `checkpointd history GUEST`."
     if status.former_guests:
         yield f"No longer protected: {', '.join(status.former_guests)}. See `checkpointd status GUEST`."
     if status.guests or status.problems:

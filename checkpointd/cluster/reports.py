@@ -100,6 +100,7 @@ class GuestReport:
     held: bool = False  # PauseGuest, a handover or a refused engine has stopped the domain; an operator has not
     info: DomainInfo | None = None  # of the domain, on the owner
     end: EndReason | None = None  # why its last domain has ended, if that was since the host booted
+    recent_crashes: int = 0  # on the owner: see RestartPolicy
     output_blocked: bool = False  # the domain's output may be buffered
     engine: EngineReport | None = None
     replica: ReplicaReport | None = None

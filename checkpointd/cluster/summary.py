@@ -72,6 +72,7 @@ class GuestSummary:
     term: int = 0  # increases with each change of the owner or the standby
     cause: Cause | None = None  # `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
     lag_ns: int | None = None  # the work that a failover would lose; null also if it would promote the secondary VM
+    recent_crashes: int = 0  # in a cluster: its crashes since it last ran for 10 minutes
     options: tuple[str, ...] = ()  # the flags that were given to `protect`
     primary: PrimaryStatus | None = None  # the guest on its primary; in a pair, only if that runs on this host
     replica: ReplicaStatus | None = None  # the guest on its secondary; in a pair, only if that runs on this host
@@ -233,6 +234,7 @@ class _GuestView:
             term=self.record.term,
             cause=self.record.cause,
             lag_ns=lag_ns(state, self._primary, self._secondary),
+            recent_crashes=self._owner.recent_crashes if self._owner else 0,
             options=tuple(f"--{name}={value}" for name, value in sorted(self._spec.options.items())),
             primary=self._primary,
             replica=self._secondary,

@@ -542,6 +542,11 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
             "0 if a failover to this secondary would fail now. See `checkpointd status`.",
             status is not None and not status.not_ready,
         )
+        yield _gauge_of(
+            "guest_crashed",
+            "1 if the guest has crashed, and has not been protected by this secondary since.",
+            bool(status and status.reason and status.reason.code == "guest-crashed"),
+        )
         states = {state: state == (vm.state if vm else "none") for state in SECONDARY_VM_STATES}
         yield _family_of(
             GaugeMetricFamily, "secondary_vm_state", "1 for the state of the secondary VM.", "state", states

@@ -25,6 +25,7 @@ _STATE_BY_PROBLEM: Final[dict[ProblemCode, GuestState]] = {
     "sync-interrupted": GuestState.UNKNOWN,
     "sync-abandoned": GuestState.UNKNOWN,
     "readiness-check-pending": GuestState.SYNCING,
+    "guest-crashed": GuestState.BLOCKED,
     "guest-ended": GuestState.STOPPED,
 }
 # The problems with which a failover does not complete, unless a retry succeeds or an operator acts.

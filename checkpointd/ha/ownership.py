@@ -181,6 +181,7 @@ class Ownership:
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
     last_yield: LastYield | None = None  # None: this host's last claim had another cause
+    crashed: bool = False  # `domain` has crashed while it was protected
     unbuffered: bool = False  # output may have left this host before its epoch was acked, unknown to the peer
     colo: bool = False  # in a pair: the peer has protected the guest in COLO mode, and no --mode was given here since
 
@@ -575,7 +576,7 @@ class Ownership:
             dropped = 1 if generations[0] == origin_of(generations) else 0
             generations = generations[:dropped] + generations[dropped + 1 :]
         record = self if self.is_owner else self._with_roles(self.host, None)
-        return replace(record, copy=Copy.CURRENT, generations=generations, since=time.time())
+        return replace(record, copy=Copy.CURRENT, generations=generations, since=time.time(), crashed=False)
 
     def _relabel(self, old: tuple[VolumeContent, ...], new: VolumeContent) -> tuple[VolumeRecord, ...]:
         return tuple(replace(volume, content=new) if volume.content in old else volume for volume in self.volumes)

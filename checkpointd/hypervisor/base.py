@@ -387,6 +387,12 @@ class Hypervisor(Protocol):
         """Find a domain of this guest that has terminated but has not been destroyed yet."""
         ...
 
+    def has_crashed(self, uuid: str, name: str, since: float) -> bool:
+        """Return whether the guest's last domain, which was started after the Unix time `since`, is known to have
+        crashed. Changes nothing. Raises HypervisorError.
+        """
+        ...
+
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
         """Destroy or restart a terminated domain according to its configuration, unless the toolstack does so. Call
         this after detaching. `reason` is None if the domain is still running. May take minutes. Raises HypervisorError.

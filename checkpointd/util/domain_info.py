@@ -66,6 +66,10 @@ class EndReason(StrEnum):
     HOST_LOST = "host-lost"
 
 
+# The ends that nobody has requested. A host that reports HOST_LOST has only lost the process of an embedded guest.
+CRASHES: Final = (EndReason.CRASH, EndReason.HOST_LOST)
+
+
 @serializable
 @dataclass(frozen=True, slots=True)
 class HostIdentity:

@@ -14,6 +14,7 @@ ProblemCode: TypeAlias = (
         "standby-lost", "promotion-failed", "guest-paused", "stale-state", "no-permit", "not-a-member",
     ], "Cluster guest is blocked"]
     | Annotated[Literal["owner-unreachable"], "Owner is unreachable"]
+    | Annotated[Literal["guest-crashed"], "Guest has crashed"]
     | Annotated[Literal["no-daemon"], "State is unknown"]
     | Annotated[Literal[
         "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "full-sync", "daemon-unresponsive",

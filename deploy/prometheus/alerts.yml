@@ -385,3 +385,17 @@ groups:
           description: >-
             etcd has lost records, probably by a restore. Guests keep running, but none can fail over. Run `checkpointd
             cluster rebuild`.
+
+      - alert: CheckpointdGuestCrashed
+        # The second part is for a pair. In a cluster, a former standby keeps that gauge after the guest has booted.
+        expr: >-
+          max by (domain, uuid) (checkpointd_cluster_guest_recent_crashes) > 0
+          or (max by (domain, uuid) (max_over_time(checkpointd_guest_crashed[10m])) > 0
+          unless on (uuid) checkpointd_cluster_guest_recent_crashes)
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-has-crashed"
+          summary: "{{ $labels.domain }} has crashed"
+          description: >-
+            Its memory and connections are lost. A cluster boots it again; a pair follows its on_crash setting. Run
+            `checkpointd status {{ $labels.domain }}`, and read its console log.

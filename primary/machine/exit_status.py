@@ -52,7 +52,7 @@ class ExitStatus:
 
     def apply_to(self, record: Ownership) -> Ownership:
         """Return the guest's ownership record, updated with this result."""
-        record = replace(record, conflict=self.split_brain or record.conflict)
+        record = replace(record, conflict=self.split_brain or record.conflict, crashed=self.guest is EndReason.CRASH)
         match self.decision:
             case SwitchedOver():  # the secondary has every write
                 return replace(record.superseded(), unbuffered=False)

@@ -838,19 +838,17 @@ class PrimaryMachine:
         if self.keeps_replica and end in (EndReason.CRASH, EndReason.REBOOT):  # as a guest does when its disk fails
             self._yield.stop_capture()
             return
-        reason = problems.guest_ended(end)
+        reason, exit_code = problems.guest_ended(end), int(end is EndReason.CRASH)
         self._cancel_switchover(reason)
         if end is EndReason.HOST_LOST:
             self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))  # send nothing, so that failover starts
         elif self._no_replica_exists():
-            self._exit(ExitStatus(0, reason))
+            self._exit(ExitStatus(exit_code, reason))
         elif not self._drain_disks():
             drained = self._disks_drained()
             if self.policy.disks and not drained:
                 reason = problems.last_writes_missing(reason)
-            self._start_shutdown(
-                e.SendEnd(end, drained), reason, ExitStatus(1 if end is EndReason.CRASH else 0, reason)
-            )
+            self._start_shutdown(e.SendEnd(end, drained), reason, ExitStatus(exit_code, reason))
 
     def _drain_disks(self) -> bool:
         """Send the disk writes since the last epoch, so that the guest can be booted on either host. Return True while

@@ -432,7 +432,7 @@ def protection_aborted(cause: Problem) -> Problem:
 def guest_ended(reason: EndReason) -> Problem:
     if reason == "reboot":  # the guest continues, so `status` must not show it as stopped
         return Problem("guest-restarted", f"The guest has ended: {reason}.")
-    return Problem("guest-ended", f"The guest has ended: {reason}.")
+    return Problem("guest-crashed" if reason == "crash" else "guest-ended", f"The guest has ended: {reason}.")
 
 
 def last_writes_missing(ended: Problem) -> Problem:

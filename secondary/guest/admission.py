@@ -7,6 +7,8 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import NoReturn
 
+from checkpointd.ha.ownership import Copy
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
@@ -75,6 +77,14 @@ class LocalDomains:
                 )
             self._failing = True
             return None
+
+    def has_crashed(self, records: OwnershipStore, uuid: str) -> bool:
+        """Return whether a promoted guest that no longer runs is known to have crashed."""
+        try:
+            record = records.load(uuid)
+            return record.copy is Copy.CURRENT and self._hypervisor.has_crashed(uuid, record.name, record.since)
+        except CheckpointdError:
+            return False
 
     def runs_other_domain(self, uuid: str, requester: str, *, promoted: bool, quiet: bool = False) -> bool | None:
         """Return whether the guest runs here in a domain other than `requester` (see identity_of()); None: unknown at

@@ -430,13 +430,19 @@ class GuestDriver:
             self._jobs.replica.submit(self._worker.prepare)  # in case the prepared domain has died
         if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
             self._next_poll_ns = None
-            self._jobs.fencer.submit(lambda: PollDone(self._host.domains.runs_promoted(self.uuid)))
+            self._jobs.fencer.submit(self._poll_guest)
         if unreachable_ns is None:
             return
         if unreachable_ns > MAX_UNREACHABLE_NS and self._worker.in_memory:
             self._drop_partial_copy()
         waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
         self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
+
+    def _poll_guest(self) -> PollDone:
+        running = self._host.domains.runs_promoted(self.uuid)
+        return PollDone(
+            running, crashed=running is False and self._host.domains.has_crashed(self._host.records, self.uuid)
+        )
 
     def _tick_liveness(self, now_ns: int) -> int | None:
         """Return how long the primary has been unreachable, 0 if it is reachable, or None if that is unknown."""
@@ -529,9 +535,9 @@ class GuestDriver:
                 result = self._failover.on_write_prepared(event)
             case ConflictStored(refusal):
                 self._connections.refuse(refusal.session, refusal.code, refusal.text)
-            case PollDone(running):
+            case PollDone(running, crashed):
                 self._next_poll_ns = self._clock() + GUEST_POLL_NS
-                result = None if running is None else ev.GuestPolled(running, self._clock())
+                result = None if running is None else ev.GuestPolled(running, self._clock(), crashed)
             case JobsDone(closed, remaining):
                 self._await_jobs(closed, remaining)
             case _:

@@ -41,6 +41,7 @@ class ConflictStored:
 @dataclass(frozen=True, slots=True)
 class PollDone:
     running: bool | None  # see LocalDomains.runs_promoted()
+    crashed: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -229,6 +229,7 @@ class GuestPolled(ReplicaEvent):
 
     running: bool
     now_ns: int
+    crashed: bool = False  # it does not run, and is known to have crashed
 
 
 @dataclass(frozen=True, slots=True)

@@ -801,7 +801,8 @@ class SecondaryMachine(MachineState):
         if self._missing_since_ns is None:
             self._missing_since_ns = event.now_ns
         if self.state is SecondaryState.ACTIVE and event.now_ns - self._missing_since_ns >= GONE_NS:
-            self._enter(SecondaryState.ENDED, problems.promoted_guest_gone(self.term))
+            reason = problems.guest_ended(EndReason.CRASH) if event.crashed else problems.promoted_guest_gone(self.term)
+            self._enter(SecondaryState.ENDED, reason)
 
     # ------------------------------------------------------------ exit of the process
 

@@ -45,6 +45,8 @@ def protection_stopped(why: str) -> Problem:
 def guest_ended(how: str) -> Problem:
     if how == "reboot":  # the guest continues, so `status` must not show it as stopped
         return Problem("guest-restarted", f"The guest has ended: {how}.")
+    if how == "crash":
+        return Problem("guest-crashed", "The guest has crashed.", "Boot it on its host, and start its primary.")
     return Problem("guest-ended", f"The guest has ended: {how}.")
 
 
@@ -183,7 +185,7 @@ def promoted_earlier(term: int) -> Problem:
 def promoted_guest_gone(term: int) -> Problem:
     return Problem(
         "promoted-guest-gone",
-        f"The guest failed over to this host in term {term} and no longer runs here. It has powered off or crashed, or "
+        f"The guest failed over to this host in term {term} and no longer runs here. It has powered off, or "
         "was destroyed or migrated.",
         "Unless it was migrated or should stay off, start it on this host and protect it.",
     )

@@ -335,6 +335,25 @@ def test_guest_powered_off_stays_stopped_until_started(world: Cluster, start: st
         assert world.settle() is a
 
 
+@pytest.mark.parametrize("fault", ["kill a agent", "quorum lost", "kill a engine"])
+def test_guest_crashes_during_another_fault_and_is_protected_again(world: Cluster, fault: str) -> None:
+    world.apply(fault)
+    world.apply("guest a crash")
+    world.run(20)
+    world.repair()
+    world.settle()
+
+
+def test_crash_loop_delays_the_boot_and_keeps_the_guest_desired(world: Cluster) -> None:
+    a = world.hosts[0]
+    for _ in range(6):
+        assert a.end_guest(EndReason.CRASH)
+        assert world.settle() is a
+    a.end_guest(EndReason.CRASH)
+    assert (world.serving(30), a.problem, world.etcd.spec.desired) == ([], "guest-crashed", Desired.RUNNING)
+    assert world.settle() is a
+
+
 def test_switchover_to_a_host_that_is_down_fails_and_keeps_protection(world: Cluster) -> None:
     a, _, c = world.hosts
     record = world.etcd.record

@@ -297,8 +297,10 @@ class Agent(Closing):
             if self._read_began:  # before the first read, "no quorum" would be a false alarm
                 problem = problem or self._reconciler.problem(uuid)
                 self._events.problem(self._cache.state, uuid, problem)
-            if problem is not guest.problem:
-                guests[uuid] = replace(guest, problem=problem)
+            crashes = self._reconciler.recent_crashes(uuid)
+            self._events.crashes(self._cache.state, uuid, crashes)
+            if crashes or problem is not guest.problem:
+                guests[uuid] = replace(guest, problem=problem, recent_crashes=crashes)
         old, new = self._snapshot.own, replace(observed, guests=guests)
         if old and old.report == new:
             return old

@@ -106,6 +106,7 @@ class EventLog:
         self._actions: dict[str, a.Action] = {}  # the last one of each guest
         self._failures: dict[str, Problem] = {}  # of that action
         self._problems: dict[str, Problem | None] = {}  # the last one that the reconciler has reported
+        self._crashes: dict[str, int] = {}  # the last count that it has reported
         self._down: set[HostId] = set()  # the hosts whose loss was recorded
         self._quorum = True
 
@@ -128,6 +129,15 @@ class EventLog:
         if problem and problem not in (self._problems.get(uuid), self._failures.get(uuid)):
             log.warning("%s: %s", _guest_name(state, uuid), problem)
         self._problems[uuid] = problem
+
+    def crashes(self, state: ClusterState, uuid: str, recent: int) -> None:
+        """Record a crash if the count of `recent` ones has increased."""
+        if recent > self._crashes.get(uuid, 0):
+            name = _guest_name(state, uuid)
+            reason = "The guest has crashed." if recent == 1 else f"The guest has crashed again ({recent} times)."
+            log.warning("%s: %s", name, reason)
+            self._record(StateChange("agent", name, uuid, "running", "crashed", reason, code="guest-crashed"))
+        self._crashes[uuid] = recent
 
     def term_began(self, state: ClusterState, uuid: str, before: TermRecord | None, record: TermRecord) -> None:
         """Record a term that this host has adopted as the owner, so that each term is in one host's history."""

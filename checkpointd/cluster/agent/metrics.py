@@ -131,6 +131,12 @@ class AgentMetrics(Metrics):
             [([], summary.frozen is not None)] if summary else [],
         )
         yield _gauges(
+            "cluster_guest_recent_crashes",
+            "Crashes of the guest since it last ran for 10 minutes.",
+            ["domain", "uuid"],
+            (([guest.name, guest.uuid], guest.recent_crashes) for guest in guests),
+        )
+        yield _gauges(
             "cluster_guests",
             "Guests of the cluster in each state.",
             ["state"],

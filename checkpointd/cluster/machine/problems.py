@@ -70,6 +70,14 @@ def stale_state(name: str, term: int) -> Problem:
     )
 
 
+def crash_loop(crashes: int, delay_s: int) -> Problem:
+    return Problem(
+        "guest-crashed",
+        f"The guest has crashed {crashes} times, so its next boot is delayed by {delay_s} s.",
+        "See `checkpointd runbook guest-crashed`.",
+    )
+
+
 def no_standby(refusal: Problem | None) -> Problem:
     """`refusal`: why the last attempt has failed; None: no host could be asked."""
     if refusal is None:

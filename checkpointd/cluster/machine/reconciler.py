@@ -19,10 +19,11 @@ from typing import Final
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
+from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState, StoredRecord
 from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
-from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.domain_info import CRASHES, DomainInfo, EndReason
 from checkpointd.util.problem import Problem
 
 SECOND: Final = 1_000_000_000  # ns, as are all times here
@@ -46,7 +47,8 @@ _URGENT: Final = (a.CompareAndSwap, a.Claim, a.Promote, a.Adopt, a.StopEngine, a
 _SWITCHING: Final = (EngineState.HANDED_OVER, EngineState.UNRESPONSIVE)
 _BY_OPERATOR: Final = (Cause.PROTECT, Cause.FORCED)
 _PROMOTIONS: Final = (Cause.FAILOVER, Cause.SWITCHOVER)
-_FINAL_ENDS: Final = (EndReason.POWEROFF, EndReason.DESTROYED, EndReason.CRASH, EndReason.MOVED)
+_REQUESTED_ENDS: Final = (EndReason.POWEROFF, EndReason.DESTROYED, EndReason.MOVED)
+_FINAL_ENDS: Final = (*_REQUESTED_ENDS, *CRASHES)  # the next boot needs a new term
 
 
 @dataclass(slots=True)
@@ -92,6 +94,7 @@ class _Memory:
     switching: bool = False  # a handover has begun, and its result is not known
     switchover: _Backoff = field(default_factory=_Backoff)
     move_failure: Problem | None = None  # why `move_to` is to be cleared
+    restarts: RestartPolicy = field(default_factory=RestartPolicy)
     problem: Problem | None = None
     deadline: int | None = None
 
@@ -146,6 +149,8 @@ class Reconciler:
             case a.StartEngine(spec=spec):
                 in_term.engine_starts += 1
                 in_term.engine_spec = spec
+            case a.CompleteShutdown() if problem is None:
+                memory.restarts.domain_removed()
             case a.CancelPromotion():
                 in_term.promotion_cancelled = problem is None
         # An action that has succeeded without an effect is delayed like one that has failed, so that nothing spins.
@@ -164,6 +169,11 @@ class Reconciler:
         """Return why the last step could not run, protect or move the guest."""
         memory = self._memory.get(uuid)
         return memory.problem if memory else None
+
+    def recent_crashes(self, uuid: str) -> int:
+        """Return how often the guest has crashed on this host since it was last stable; 0 on any but its owner."""
+        memory = self._memory.get(uuid)
+        return memory.restarts.crashes if memory else 0
 
 
 def _is_due(memory: _Memory, action: a.Action, now: int) -> bool:
@@ -290,7 +300,7 @@ class _GuestStep:
             self.record = stored.record
         if stored.is_owner:
             return self._as_owner()
-        self.memory.chosen = None
+        self.memory.chosen, self.memory.restarts = None, RestartPolicy()
         return self._as_former_owner() or (self._as_standby(stored) if stored.is_standby else self._as_other_host())
 
     def _adopt(self) -> a.Action | None:
@@ -395,6 +405,7 @@ class _GuestStep:
             return self._complete_promotion()
         if self._is_starting_replica():
             return None
+        self.memory.restarts.observe(local.domain, local.end, self.now)
         if record.standby is None:  # no other host can start the guest, so the clients come first
             if local.engine:
                 return a.StopEngine(self.uuid)
@@ -404,10 +415,10 @@ class _GuestStep:
                 return a.UnblockOutput(self.uuid)
         elif self._is_reboot_blocked(record.standby) and not self.obstacle:
             return self._standby_failed(record.standby, problems.standby_lost(self._name_of(record.standby)))
-        if local.domain is DomainState.ENDED and local.engine is None:
-            return a.CompleteShutdown(self.uuid)
-        if self.spec.desired is Desired.UNMANAGED:
+        if self.spec.desired is Desired.UNMANAGED:  # also with a preserved domain, whose shutdown never completes
             return self._unmanage()
+        if local.domain is DomainState.ENDED and local.engine is None:
+            return None if self._is_restart_delayed() else a.CompleteShutdown(self.uuid)
         if local.domain is DomainState.ABSENT:
             return self._without_domain()
         action = self._replicate(record.standby) if record.standby else None
@@ -486,7 +497,7 @@ class _GuestStep:
         self.memory.chosen, self.memory.switching = None, False
         if self.drain is Drain.SHUTDOWN:
             return None  # the host's shutdown has ended the guest, which is to run again afterwards
-        ended = local.permitted and local.end in _FINAL_ENDS
+        ended = local.permitted and local.end in _REQUESTED_ENDS
         if ended and spec.ended is None:
             return self._write_spec(replace(spec, desired=Desired.STOPPED, ended=local.end))
         if spec.desired is Desired.STOPPED and spec.move_to:
@@ -500,7 +511,15 @@ class _GuestStep:
             return a.StopEngine(self.uuid)
         if (self.in_term.unfit or not ended) and self._may_fail_over():
             return self._blocked(self.obstacle or problems.AWAITING_FAILOVER)
-        return self._boot()
+        return None if self._is_restart_delayed() else self._boot()
+
+    def _is_restart_delayed(self) -> bool:
+        """Return whether the guest has crashed, and its back-off has not passed."""
+        restarts = self.memory.restarts
+        delayed = self.local.end in CRASHES and self._is_before(restarts.not_before)
+        if delayed:
+            self.memory.problem = problems.crash_loop(restarts.crashes, restarts.delay // SECOND)
+        return delayed
 
     def _is_engine_finishing(self) -> bool:
         """Return whether the engine is sending the last writes of a domain that has ended, or awaits its reboot."""

@@ -77,6 +77,9 @@ class OwnerArbiter(Protocol):
     def check_detach(self, name: str) -> None:
         """Raise OwnershipError unless the engine may exit without a message to its secondary. Thread-safe."""
 
+    def handles_crash(self) -> bool:
+        """Return whether the primary applies the on_crash action of a guest that has crashed."""
+
     def completes_reboot(self, *, stopping: bool) -> bool:
         """Return whether the primary creates a rebooting guest's next domain. `stopping`: the primary was stopped, and
         no longer waits for the start gate.

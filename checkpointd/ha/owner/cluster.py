@@ -51,5 +51,8 @@ class ClusterOwnerArbiter:
     def check_detach(self, name: str) -> None:
         pass
 
+    def handles_crash(self) -> bool:
+        return False  # the agent does, after its back-off
+
     def completes_reboot(self, *, stopping: bool) -> bool:
         return not stopping  # the agent does, once the gate opens

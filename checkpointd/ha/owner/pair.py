@@ -69,5 +69,8 @@ class PairOwnerArbiter:
         # The secondary would fence this host.
         raise OwnershipError(f"{name} is not in a cluster. Stop its primary with SIGTERM instead.")
 
+    def handles_crash(self) -> bool:
+        return True
+
     def completes_reboot(self, *, stopping: bool) -> bool:
         return True  # no other process would

@@ -44,6 +44,7 @@ from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, ok
+from checkpointd.util.domain_info import CRASHES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
@@ -212,6 +213,10 @@ class EmbeddedHypervisor:
 
     def ended(self, uuid: str) -> None:
         """Return None always, because nothing is left of an embedded guest that has ended."""
+
+    def has_crashed(self, uuid: str, name: str, since: float) -> bool:
+        last = read_last_domains(self.namespace).get(uuid)
+        return last is not None and self._without_domain(uuid, last).end in CRASHES
 
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
         """Do nothing: the guest's host has cleaned up, and has restarted the guest after a reboot."""

@@ -168,6 +168,10 @@ class XenHypervisor:
             store.close()
         return None
 
+    def has_crashed(self, uuid: str, name: str, since: float) -> bool:
+        ended = self.ended(uuid)
+        return ended[1] is EndReason.CRASH if ended else self._last.has_crashed(uuid, name, since)
+
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
         if reason is not None:
             self._last.ended(info.uuid, reason)

@@ -1,7 +1,8 @@
 """Records why the last domain of each guest has ended, because Xen keeps nothing of a domain that was destroyed.
 
 RUN_DIR/xen/UUID.last exists for each guest whose domain was observed since the host booted. A domain that disappears
-without a recorded reason was destroyed by an operator, or handled by xl's monitor process.
+without a recorded reason was destroyed by an operator, or handled by xl's monitor process. The log of that process
+distinguishes a crash.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
+from checkpointd.hypervisor.xen.toolstack import xl_log
 from checkpointd.util import codec
 from checkpointd.util.fs import make_private_directory
 
@@ -31,6 +33,7 @@ RECREATE_TIMEOUT: Final = 10.0
 class _LastDomain:
     end: EndReason | None = None
     missing_since: float | None = None  # monotonic s, which all processes share; None: it was not missed yet
+    name: str = ""  # of the domain, if it was observed
 
 
 class LastDomains:
@@ -57,22 +60,37 @@ class LastDomains:
         """Record the guests that have a domain, and return them together with those that have had one."""
         known, guests = self._read_all(), dict(present)
         for uuid, guest in present.items():
-            current = _LastDomain(guest.end)
+            current = _LastDomain(guest.end, name=guest.info.name if guest.info else "")
             if guest.state is DomainState.UNKNOWN:  # a domain that is built or destroyed does not change the reason
                 if uuid not in known:
                     continue
-                current = _LastDomain(known[uuid].end)
+                current = replace(known[uuid], missing_since=None)
             if known.get(uuid) != current:
                 self._write(uuid, current)
         for uuid in known.keys() - present.keys():
             last, now = known[uuid], self._clock()
             if last.missing_since is None:
-                self._write(uuid, replace(last, missing_since=now))
+                crashed = last.end is None and xl_log.has_crashed(last.name, self._written_at(uuid))
+                self._write(uuid, replace(last, end=EndReason.CRASH if crashed else last.end, missing_since=now))
             if last.missing_since is None or now - last.missing_since < RECREATE_TIMEOUT:
                 guests[uuid] = LocalGuest(DomainState.UNKNOWN)
             else:
                 guests[uuid] = LocalGuest(end=last.end or EndReason.DESTROYED)
         return guests
+
+    def has_crashed(self, uuid: str, name: str, since: float) -> bool:
+        """See Hypervisor.has_crashed(). The guest has no domain."""
+        last = self._read_all().get(uuid)
+        if last and last.end and self._written_at(uuid) >= since:
+            return last.end is EndReason.CRASH
+        return xl_log.has_crashed(name, since)
+
+    def _written_at(self, uuid: str) -> float:
+        """Return the Unix time of the guest's file, or the present if it was just removed."""
+        try:
+            return (self._directory / f"{uuid}.last").stat().st_mtime
+        except OSError:
+            return time.time()
 
     def _read_all(self) -> dict[str, _LastDomain]:
         found = {}

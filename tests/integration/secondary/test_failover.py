@@ -69,6 +69,15 @@ def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:
     assert not any(isinstance(got, m.HelloAck) for got in back.got + again.got)
 
 
+def test_promoted_guest_that_crashes_is_reported(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.secondary.machine.machine.GONE_NS", 0)
+    lab.engine().protect().close()
+    lab.secondary.expire(SecondaryState.ACTIVE)
+    lab.secondary.hypervisor.crashed = True
+    lab.secondary.hypervisor.started.clear()
+    assert "has crashed" in problem_text(lab.secondary.wait_state(SecondaryState.ENDED)["reason"])
+
+
 def test_promoted_guest_gone_is_ended_also_after_restart(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("checkpointd.secondary.machine.machine.GONE_NS", 0)
     lab.engine().protect().close()

@@ -95,11 +95,15 @@ class FakeHypervisor:
     def __init__(self, disks: Path) -> None:
         self.started: list[tuple[DomainInfo, bytes, bytes]] = []
         self.start_error: Exception | None = None  # raised by every start
+        self.crashed = False  # a guest that is no longer in `started`
         self.failed = 0  # starts that raised it
         self.failing_listings = 0  # this many calls of domains() fail
         self.problem = ""  # the result of check_can_restore()
         self.memory_free = 1 << 40  # bytes
         self.disks = disks  # the folder with the volumes
+
+    def has_crashed(self, uuid: str, name: str, since: float) -> bool:
+        return self.crashed
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         """Decide by name, because the domains may have the names that xl assigns."""

@@ -48,6 +48,9 @@ class FakeXen:
     def restorer(self, failover_log: FailoverLog) -> XlRestorer:
         return XlRestorer(FakeDomains(self._folder), self._folder / "incoming", failover_log, limits=PATIENT)
 
+    def has_crashed(self, uuid: str, name: str, since: float) -> bool:
+        return False
+
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         notes = IncomingFiles(self._folder / "incoming")
         left = not promoted and notes.is_orphan(FakeDomains(self._folder), info)

@@ -68,6 +68,7 @@ CLUSTER = (
     Fault(2, "kill {host} agent", "start-agent {host}"),
     Fault(2, "drain {host}", "undrain {host}"),
     Fault(1, "guest {running} poweroff", "start-guest"),
+    Fault(1, "guest {running} crash"),
 )
 
 

@@ -119,7 +119,7 @@ class World(EventLoop, ABC):
                 host(name).storage, host(name).storage_since_ns = condition, self.now
             case ["toolstack", name, "works" | "fails" as condition]:
                 host(name).start_fails = condition == "fails"
-            case ["guest", name, "reboot" | "poweroff" as reason]:
+            case ["guest", name, "reboot" | "poweroff" | "crash" as reason]:
                 host(name).end_guest(EndReason(reason))
             case ["xl-create", name]:
                 if host(name).record.volumes:  # elsewhere the guest has no disk

@@ -35,6 +35,7 @@ from checkpointd.daemon.status import (
 )
 from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.secondary.guest.status import primary_stuck
 from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
@@ -198,6 +199,7 @@ def test_exit_code_is_zero_only_in_the_states_with_evidence(fake: FakeDaemons, r
         ("standby", "secondary-vm-lost", "unprotected"),
         ("syncing", "sync-interrupted", "unknown"),
         ("invalidated", guest_ended(EndReason.DESTROYED).code, "stopped"),
+        ("invalidated", guest_ended(EndReason.CRASH).code, "blocked"),
         ("invalidated", guest_ended(EndReason.REBOOT).code, "unprotected"),
     ],
 )
@@ -282,6 +284,22 @@ def test_split_brain_is_shown_beside_a_ready_daemon_and_fails(fake: FakeDaemons,
     assert code == 1
     assert "kv: On this host: Split brain: details" in text
     assert [guest["split_brain"]["code"] for guest in json.loads(run("--json")[1])["guests"]] == ["split-brain"]
+
+
+def test_crashed_guest_is_blocked_on_its_host_until_it_boots(fake: FakeDaemons, run: Run, tmp_path: Path) -> None:
+    fake.primary()
+    records = OwnershipStore(tmp_path)
+    records.update(OTHER, ExitStatus(1, guest_ended(EndReason.CRASH), EndReason.CRASH).apply_to)
+    code, text = run()
+    assert (code, "1 blocked" in text, "has crashed" in unwrapped(text)) == (1, True, True)
+    records.update(OTHER, lambda old: old.started("next", (), inherit=True))
+    assert run()[0] == 0
+
+
+@pytest.mark.parametrize("state", [SecondaryState.INVALIDATED, SecondaryState.ENDED])
+def test_crashed_guest_stays_listed_on_the_secondary(fake: FakeDaemons, run: Run, state: SecondaryState) -> None:
+    fake.secondary(replace(STANDBY, state=state, reason=guest_ended(EndReason.CRASH), since=1.0))
+    assert "1 blocked" in run()[1]
 
 
 def test_damaged_record_is_shown_and_hides_no_other_record(fake: FakeDaemons, run: Run, tmp_path: Path) -> None:

@@ -283,6 +283,15 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         series("cluster_frozen", {"instance": "a"}, (5, 0), (5, 1), (5, 0)),
         {4: set(), 5: {"ClusterFrozen"}, 10: set()},
     ),
+    "cluster: a guest crashes, and gets another standby": (
+        series("cluster_guest_recent_crashes", SECONDARY, (2, 0), (10, 1), (5, 0))
+        | series("guest_crashed", SECONDARY, (2, 0), (15, 1)),
+        {1: set(), 3: {"GuestCrashed"}, 14: set()},
+    ),
+    "a guest crashes, and is restarted": (
+        series("guest_crashed", SECONDARY, (2, 0), (0.5, 1), (15, 0)),
+        {1: set(), 5: {"GuestCrashed"}, 14: set()},
+    ),
     "a switchover fails": (
         counter("switchover_failures_total", PRIMARY, 5, 0.5, 20),
         {4: set(), 6: {"SwitchoverFailed"}, 22: set()},

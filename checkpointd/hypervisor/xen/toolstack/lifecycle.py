@@ -4,7 +4,7 @@
 sees the domain suspended, which happens at the first checkpoint (or with `xl save -c`). Without this module, a
 protected guest would stay down after a reboot.
 
-The core dump and rename actions are not implemented: such a domain is preserved, with a log message.
+`rename-restart` is treated as `preserve`, because the old domain would keep the guest's UUID and volumes.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ POLL: Final = 0.1  # s
 # s; libxl waits up to 40 s for each backend or hotplug script in turn, and Xen frees about a terabyte per minute. A
 # toolstack that takes longer has hung or died.
 TOOLSTACK_TIMEOUT: Final = 300.0
+DUMP_DIRECTORY: Final = "/var/lib/xen/dump"  # as for xl
 
 
 _RECREATE: Final = "checkpointd.hypervisor.xen.toolstack.recreate"
@@ -59,6 +60,8 @@ class ShutdownAction(StrEnum):
 _ACTIONS: Final = {
     "destroy": ShutdownAction.DESTROY,
     "restart": ShutdownAction.RESTART,
+    "coredump_destroy": ShutdownAction.DESTROY,
+    "coredump_restart": ShutdownAction.RESTART,
     # Only xl can preserve the memory for kexec. A plain restart is better than leaving the guest down.
     "soft_reset": ShutdownAction.RESTART,
 }
@@ -79,6 +82,7 @@ class ShutdownDecision:
 
     action: ShutdownAction
     setting: str  # such as "on_reboot=restart"
+    dump_core: bool = False  # before the action
 
 
 def decide(config: str, code: int) -> ShutdownDecision:
@@ -87,7 +91,9 @@ def decide(config: str, code: int) -> ShutdownDecision:
     if key is None:
         return ShutdownDecision(ShutdownAction.DESTROY, f"unknown shutdown reason {code}")  # as xl does
     action = str(json.loads(config).get(key, _DEFAULT))
-    return ShutdownDecision(_ACTIONS.get(action, ShutdownAction.LEAVE), f"{key}={action}")
+    return ShutdownDecision(
+        _ACTIONS.get(action, ShutdownAction.LEAVE), f"{key}={action}", action.startswith("coredump_")
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +112,10 @@ class Toolstack(Protocol):
         ...
 
     def configuration(self, domid: int) -> str: ...
+
+    def dump_core(self, domid: int, uuid: str) -> None:
+        """Replace the guest's core dump. A failure is only logged, because it must not keep the guest down."""
+        ...
 
     def destroy(self, domid: int) -> None: ...
 
@@ -146,6 +156,8 @@ def handle_shutdown(
     if toolstack.stopped(info.domid, info.uuid) is None:  # check again, because xl may have been slow
         return
     decision = decide(config, stopped.code)
+    if decision.dump_core:
+        toolstack.dump_core(info.domid, info.uuid)
     match decision.action:
         case ShutdownAction.DESTROY:
             toolstack.destroy(info.domid)
@@ -202,6 +214,13 @@ class XlToolstack:
     def configuration(self, domid: int) -> str:
         # Do not wait: the domain has long been complete, or is being destroyed.
         return xl.configuration(domid, wait_for=0).text
+
+    def dump_core(self, domid: int, uuid: str) -> None:
+        try:
+            run(("mkdir", "-p", DUMP_DIRECTORY))
+            run(("xl", "dump-core", str(domid), f"{DUMP_DIRECTORY}/{uuid}"))
+        except HypervisorError as error:
+            log.warning("Domain %d has no core dump. %s", domid, error)
 
     def destroy(self, domid: int) -> None:
         run(("xl", "destroy", str(domid)))

@@ -16,12 +16,15 @@ import select
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.last_domain import LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, Toolstack, XlToolstack, decide
+from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.spawn import module_command, start_detached
 
@@ -36,10 +39,16 @@ def start(run_dir: Path, domid: int, uuid: str) -> None:
 
 
 def follow(
-    domid: int, uuid: str, toolstack: Toolstack, is_ours: Callable[[int], bool], wait: Callable[[], None]
+    domid: int,
+    uuid: str,
+    toolstack: Toolstack,
+    is_ours: Callable[[int], bool],
+    wait: Callable[[], None],
+    on_crash: Callable[[], None],
 ) -> None:
     """Apply the guest's shutdown actions until it has no domain for which `is_ours` returns True. `wait` returns when
-    a domain may have shut down or disappeared. Raises HypervisorError.
+    a domain may have shut down or disappeared. `on_crash` is called before a crashed domain is removed. Raises
+    HypervisorError.
     """
     while is_ours(domid):
         stopped = toolstack.stopped(domid, uuid)
@@ -49,6 +58,10 @@ def follow(
         config = toolstack.configuration(domid)
         decision = decide(config, stopped.code)
         log.info("Domain %d has shut down (%s).", domid, decision.setting)
+        if stopped.code in (lib.XEN_SHUTDOWN_CRASH, lib.XEN_SHUTDOWN_WATCHDOG):
+            on_crash()
+        if decision.dump_core:
+            toolstack.dump_core(domid, uuid)
         if decision.action is not ShutdownAction.RESTART:
             if decision.action is ShutdownAction.DESTROY:
                 toolstack.destroy(domid)
@@ -78,7 +91,8 @@ def main() -> int:
 
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             store.watch("@releaseDomain", "monitor")  # it also fires at each checkpoint of an engine
-            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait)
+            on_crash = partial(LastDomains(args.run_dir / "xen").ended, args.uuid, EndReason.CRASH)
+            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_crash)
     except BlockingIOError:  # started twice, by a promotion that was retried
         pass
     except (HypervisorError, OSError) as error:

@@ -183,10 +183,40 @@ def test_spec_follows_new_disks_but_not_a_new_domid() -> None:
 @pytest.mark.parametrize("permitted", [True, False])
 def test_only_a_deliberate_end_with_a_permit_stops_the_guest(end: EndReason | None, *, permitted: bool) -> None:
     action, _ = first_action(view(ALONE, domain=DomainState.ABSENT, end=end, permitted=permitted))
-    if permitted and end not in (None, EndReason.REBOOT, EndReason.HOST_LOST):
+    if permitted and end not in (None, EndReason.REBOOT, EndReason.CRASH, EndReason.HOST_LOST):
         assert action == a.UpdateSpec(UUID, SPEC, replace(SPEC, desired=Desired.STOPPED, ended=end))
     else:
         assert action == a.StoreIntent(UUID, 6)
+
+
+def test_crash_before_each_observation_doubles_the_delay_until_the_guest_is_stable() -> None:
+    crashed, reconciler, now, delays = view(ALONE, domain=DomainState.ENDED, end=EndReason.CRASH), Reconciler(), 0, []
+    for _ in range(12):
+        action, due = first_action(replace(crashed, quorum=False), reconciler, now)
+        assert action == a.CompleteShutdown(UUID)
+        reconciler.completed(action, None, due)
+        delays.append((due - now) // SECOND)
+        now = due
+    assert delays == [0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
+    for seconds, crashes in ((599, 12), (600, 0)):
+        reconciler.step(view(ALONE), now + seconds * SECOND)
+        assert reconciler.recent_crashes(UUID) == crashes
+
+
+def test_preserved_domain_counts_once_and_boots_only_after_it_is_destroyed() -> None:
+    preserved, reconciler, now = view(ALONE, domain=DomainState.ENDED, end=EndReason.CRASH), Reconciler(), 0
+    while now < 1000 * SECOND:
+        action, now = first_action(preserved, reconciler, now)
+        assert action == a.CompleteShutdown(UUID)
+        reconciler.completed(action, REFUSAL, now)
+    reconciler.step(view(ALONE, domain=DomainState.UNKNOWN), now)
+    destroyed = view(ALONE, domain=DomainState.ABSENT, end=EndReason.CRASH)
+    assert (reconciler.step(destroyed, now), reconciler.recent_crashes(UUID)) == ([a.StoreIntent(UUID, 6)], 1)
+
+
+def test_preserved_domain_can_leave_the_cluster() -> None:
+    current = view(ALONE, replace(SPEC, desired=Desired.UNMANAGED), domain=DomainState.ENDED, end=EndReason.CRASH)
+    assert first_action(current) == (a.Unmanage(UUID), 0)
 
 
 def test_guest_ended_by_host_shutdown_is_neither_stopped_nor_booted() -> None:

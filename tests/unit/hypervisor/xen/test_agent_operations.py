@@ -27,7 +27,7 @@ from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
-from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements, xl
+from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements, xl, xl_log
 from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
@@ -187,6 +187,41 @@ def test_end_that_only_the_engine_has_seen_is_reported(
     dom0.guest.gone = True
     hypervisor.handle_shutdown(info_of(), EndReason.CRASH)
     assert settled(hypervisor, clock) == LocalGuest(end=EndReason.CRASH)
+
+
+XL_WAITS = "Waiting for domain web (domid 4) to die [pid 9174]\n"
+XL_CRASH = f"{XL_WAITS}Domain 4 has shut down, reason code 3 0x3\nAction for shutdown reason code 3 is destroy\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "written", "crashed"),
+    [
+        (XL_CRASH, None, True),
+        (XL_CRASH, (0, 0), False),
+        (XL_CRASH.replace("3", "0"), None, False),
+        (f"{XL_CRASH}{XL_WAITS}Domain 4 has been destroyed.\n", None, False),
+    ],
+    ids=["crash", "earlier domain", "poweroff", "restarted, then destroyed"],
+)
+def test_crash_that_only_xl_has_handled_is_read_from_its_log(
+    dom0: Dom0,
+    hypervisor: XenHypervisor,
+    clock: SimpleNamespace,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    text: str,
+    written: tuple[int, int] | None,
+    *,
+    crashed: bool,
+) -> None:
+    monkeypatch.setattr(xl_log, "DIRECTORY", tmp_path)
+    info = hypervisor.guests()[UUID].info
+    assert info is not None
+    (tmp_path / f"xl-{info.name}.log").write_text(text)
+    os.utime(tmp_path / f"xl-{info.name}.log", written)
+    dom0.guest.gone = True
+    assert hypervisor.has_crashed(UUID, info.name, since=1) == crashed
+    assert settled(hypervisor, clock).end is (EndReason.CRASH if crashed else EndReason.DESTROYED)
 
 
 def test_next_domain_resets_end(dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace) -> None:

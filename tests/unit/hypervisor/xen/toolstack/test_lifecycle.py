@@ -37,7 +37,7 @@ POWEROFF, REBOOT, CRASH = (lib.XEN_SHUTDOWN_POWEROFF, lib.XEN_SHUTDOWN_REBOOT, l
         (REBOOT, {}, ShutdownAction.DESTROY),
         (REBOOT, {"on_reboot": "restart_rename"}, ShutdownAction.LEAVE),
         (CRASH, {"on_crash": "restart", "on_watchdog": "destroy"}, ShutdownAction.RESTART),
-        (CRASH, {"on_crash": "coredump_restart"}, ShutdownAction.LEAVE),
+        (CRASH, {"on_crash": "coredump_restart"}, ShutdownAction.RESTART),
         (lib.XEN_SHUTDOWN_WATCHDOG, {"on_crash": "preserve", "on_watchdog": "restart"}, ShutdownAction.RESTART),
         (lib.XEN_SHUTDOWN_SOFT_RESET, {"on_soft_reset": "soft_reset"}, ShutdownAction.RESTART),
         (CRASH, {"on_crash": "of a later libxl"}, ShutdownAction.LEAVE),
@@ -73,6 +73,9 @@ class FakeToolstack:
             raise HypervisorError("xl timed out")
         return self.config
 
+    def dump_core(self, domid: int, uuid: str) -> None:
+        self.done.append(("dump", domid))
+
     def destroy(self, domid: int) -> None:
         self.done.append(("destroy", domid))
 
@@ -86,6 +89,11 @@ class FakeToolstack:
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds
+
+
+def test_core_is_dumped_before_the_domain_is_destroyed() -> None:
+    toolstack = FakeToolstack(CRASH, config='{"on_crash": "coredump_destroy"}')
+    assert toolstack.handle_shutdown(EndReason.CRASH) == [("dump", 4), ("destroy", 4)]
 
 
 def test_poweroff_destroys_domain() -> None:

@@ -22,7 +22,7 @@ class Host:
     done: list[str] = field(default_factory=list)
 
     def run(self) -> list[str]:
-        follow(4, "uuid", self, lambda _: self.ours, self.wait)
+        follow(4, "uuid", self, lambda _: self.ours, self.wait, lambda: self.done.append("crash"))
         return self.done
 
     def wait(self) -> None:
@@ -34,6 +34,9 @@ class Host:
 
     def configuration(self, domid: int) -> str:
         return CONFIG
+
+    def dump_core(self, domid: int, uuid: str) -> None:
+        self.done.append(f"dump {domid}")
 
     def destroy(self, domid: int) -> None:
         self.done.append(f"destroy {domid}")
@@ -49,7 +52,7 @@ def test_follow_restarts_each_domain_until_the_poweroff() -> None:
 
 
 def test_follow_leaves_a_preserved_domain() -> None:
-    assert Host([CRASH]).run() == []
+    assert Host([CRASH]).run() == ["crash"]
 
 
 def test_follow_leaves_the_domain_to_an_engine_or_another_toolstack() -> None:
