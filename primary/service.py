@@ -350,7 +350,8 @@ class PrimaryService:
         status = self._snapshot.status
         if status.state != before.state:
             self._report_change(before.state, status)
-        if (status.state, status.peer_lost) != (before.state, before.peer_lost):
+        storage_changed = status.awaits_storage != before.awaits_storage
+        if storage_changed or (status.state, status.peer_lost) != (before.state, before.peer_lost):
             wake_agent(self._options.run_dir)
 
     def _report_change(self, before: str, status: PrimaryStatus) -> None:

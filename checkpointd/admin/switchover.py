@@ -1,7 +1,8 @@
 """The command `switchover`.
 
 The guest's primary hands the guest over, and its standby claims it as in a failover. Only the route of the request
-differs: in a pair this command sends it, and in a cluster the owner's agent does. Interrupting it changes nothing.
+differs: in a pair and on an unfit owner this command sends it, and otherwise the owner's agent does. Interrupting it
+changes nothing.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.daemon.units import SECOND, format_duration
 from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.primary.machine import problems
-from checkpointd.primary.switchover_client import POLL, switchover_status
+from checkpointd.primary.switchover_client import POLL, hand_over, switchover_status
 from checkpointd.util import selector
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError, UsageError
@@ -40,11 +41,22 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
     PAIR_TIMEOUT, or no limit in a cluster. Raises ProtectionLostError at the timeout, and another CheckpointdError if
     the guest has not moved or the result is not known.
     """
-    if membership := _cluster_of(run_dir, state_dir, guest):
+    if (membership := _cluster_of(run_dir, state_dir, guest)) is None:
+        _request_from_primary(run_dir, guest, to, output, PAIR_TIMEOUT if timeout is None else timeout)
+    elif to is None and (primary := _unfit_primary(run_dir, guest)):
+        hand_over(primary)  # the fault may also affect the agent, or its path to etcd
+        output.line(f"{guest} was handed over to its standby. Check `checkpointd status` there.")
+    else:
         with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
             Operations(client, output, timeout).switchover(guest, to)
-    else:
-        _request_from_primary(run_dir, guest, to, output, PAIR_TIMEOUT if timeout is None else timeout)
+
+
+def _unfit_primary(run_dir: Path, guest: str) -> DaemonEntry | None:
+    """Return the guest's primary if it runs on this host, and reports a fault of it."""
+    with suppress(DaemonError):  # the primary of another guest does not respond
+        if (found := daemons.find(run_dir, PrimaryStatus, guest)) and found[1].fitness.fault:
+            return found[0]
+    return None
 
 
 def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None:

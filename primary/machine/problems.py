@@ -326,7 +326,7 @@ def _unfit(fault: Fault | None) -> str:
 
 # ---------------------------------------------------------------- yield
 
-_MOVE_NOW = "To move it now, run `checkpointd switchover GUEST`."
+_MOVE_NOW = "To move it now, run `checkpointd switchover GUEST` on its host."
 YIELD_UNCONFIRMED = Problem("yield-delayed", "The guest moves to its standby if the fault persists.")
 YIELD_CANCELLED = Problem("yield-delayed", "The guest stays on this host for now, because the evidence has changed.")
 YIELD_UNSAFE = Problem(

@@ -354,7 +354,8 @@ class GuestDriver:
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
-            case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # otherwise it is repeated
+            # A delayed request is repeated. An unfit primary may never send the checkpoint that ends COLO.
+            case messages.SwitchoverRequest() if self.machine.peer_fitness.fault or not self._colo.delays_switchover:
                 self._jobs.replica.submit(self._worker.prepare)
                 self._monitor.check_switchover(self._hello.info)
 

@@ -13,6 +13,8 @@ from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
 from checkpointd.ha.ownership import Copy
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
+from checkpointd.util.proc import boot_id
+from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import clock_of
 from tests.support.rigs.switchover import ENGINE, NAME, START_FAILS, TARGET, interrupt, two_hosts
@@ -62,6 +64,24 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
         assert client.get("n").value == "3"
         assert read[0] >= 2 * DISK, "the meter detects a full comparison"
         assert max(read[1:]) <= (2 * FINGERPRINT_REGIONS + 8) * REGION_BYTES, read  # the fingerprint is read twice
+
+
+@pytest.mark.parametrize("mode", ["remus", pytest.param("colo", marks=pytest.mark.slow)])
+def test_owner_without_its_state_directory_yields_and_the_history_names_the_cause(tmp_path: Path, mode: str) -> None:
+    with two_hosts(tmp_path) as (source, target, address, client):
+        source.boot(address, 2 << 20)
+        target.serve()
+        primary = source.protect(target, "--mode", mode)
+        primary.state("protected")
+        until(lambda: mode == "remus" or source.status("primary")["colo"]["mode"] == "colo", "the mode")
+        (source.directory / "state").rename(tmp_path / "lost")
+        until(lambda: source.status("primary")["yield_obstacle"], "the fault")
+        client.incr("n")
+        clock_of(primary).jump(ON_REQUEST_NS // 4)
+        assert primary.wait() == 0
+        assert (source.domain, client.incr("n").value) == (None, "2")
+        assert target.record.yield_since_boot(boot_id())
+        until(lambda: "unfit: The state" in " ".join(target.command("history")[1].split()), "the cause")
 
 
 @pytest.mark.slow

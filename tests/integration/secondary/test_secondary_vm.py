@@ -467,6 +467,13 @@ def test_switchover_waits_until_vm_is_destroyed_and_promotes_checkpoint(pair: Pa
     assert (pair.disk, pair.checkpoint_started) == (b"", True)
 
 
+def test_handover_without_a_last_checkpoint_promotes_vm_with_its_writes(pair: Pair) -> None:
+    pair.ack_output()
+    assert pair.engine.control.send(m.Handover(pair.epoch, INFO.uuid))
+    pair.secondary.wait_state(SecondaryState.ACTIVE)
+    assert (pair.disk, pair.checkpoint_started) == (b"confirmed", False)
+
+
 def test_hung_rollback_delays_no_commit_and_later_rollbacks_coalesce(pair: Pair) -> None:
     pair.vm.may_roll_back.clear()
     pair.checkpoint()
