@@ -116,6 +116,32 @@ def test_engine_that_responds_in_between_is_not_stopped() -> None:
         assert reconciler.step(view(PAIRED, engine=engine(state), output_blocked=True), second * SECOND) == []
 
 
+def with_replica(old: a.View) -> a.View:
+    return with_peer(old, B, replica=ReplicaReport(state=ReplicaState.STANDBY, term=5))
+
+
+def test_unknown_domain_with_a_working_engine_is_not_taken_for_a_reboot() -> None:
+    reconciler = Reconciler()
+    current = with_replica(view(PAIRED, domain=DomainState.UNKNOWN, engine=engine(EngineState.PROTECTED)))
+    assert (reconciler.step(current, 0), reconciler.deadline()) == ([], None)
+
+
+@pytest.mark.parametrize("state", [None, EngineState.PEER_LOST, EngineState.HANDED_OVER])
+def test_unfit_owner_lets_its_standby_win_even_after_its_engine_has_died(state: EngineState | None) -> None:
+    reconciler, unfit = Reconciler(), replace(engine(EngineState.PROTECTED), unfit=True)
+    reconciler.step(view(PAIRED, engine=unfit), 0)
+    current = view(PAIRED, engine=replace(unfit, state=state) if state else None, output_blocked=True)
+    assert first_action(with_replica(current), reconciler)[1] >= r.FAILOVER_LIMIT
+
+
+def test_owner_with_failed_storage_keeps_its_standby_until_that_has_no_replica() -> None:
+    reconciler = Reconciler()
+    current = view(PAIRED, engine=replace(engine(EngineState.PEER_LOST), awaits_storage=True))
+    for step, kept in enumerate([with_replica(current)] * 2 + [replace(current, peers={})] * 2):
+        assert (reconciler.step(kept, step * r.FAILOVER_LIMIT), code(reconciler)) == ([], "replica-kept")
+    assert reconciler.step(current, 4 * r.FAILOVER_LIMIT) == [a.StoreIntent(UUID, 6)]
+
+
 def test_slow_sync_is_not_a_failure() -> None:
     current = view(PAIRED, engine=engine(EngineState.SYNCING))
     reconciler = Reconciler()

@@ -212,3 +212,11 @@ def test_stale_copy_that_may_have_run_is_not_declined_until_discarded() -> None:
     ):
         assert recorded_outcome(record) is HandoverOutcome.PENDING, record
         assert recorded_outcome(record.discarded()) is HandoverOutcome.DECLINED
+
+
+def test_handover_after_the_loss_of_the_copy_to_promote_ends_the_replica() -> None:
+    secondary = in_standby()
+    secondary.handle(ev.OutputMatched(secondary.session.number or 0, 1, 1, 1))
+    secondary.handle(ev.SecondaryVmEnded("It has crashed."))
+    secondary.handle(HANDOVER)
+    assert (secondary.state, outcome(secondary)) == (SecondaryState.INVALIDATED, None)
