@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import native
-from checkpointd.daemon import logs, malloc, requests, systemd
+from checkpointd.daemon import logs, malloc, requests, stop_markers, systemd
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE, PrimaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
@@ -78,6 +78,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
         if options.mode == "colo" and (problem := hypervisor.check_colo(info)):
             raise UnsupportedGuestError(f"Cannot protect domain {info.domid} ({info.name}) in COLO mode. {problem}")
         stack.enter_context(lock_guest(options.state_dir, info))
+        stop_markers.remove(options.run_dir, info.uuid)
         records = hypervisor.records(options.state_dir)
         first = records.load(info.uuid)
         options = _inherit_mode(options, hypervisor, info, records)
@@ -95,6 +96,8 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             else:
                 log.log(logging.ERROR if status.exit_code else logging.INFO, "%s", status.reason)
             stored = record.store_exit(options.run_dir, status)
+            if status.is_deliberate(stop_requested=stop.requested):
+                stop_markers.create(options.run_dir, info.uuid)
             if action is NextAction.LEAVE:
                 return status.exit_code
             if action is NextAction.NEW_TERM and arbiter.has_ended(records.load(info.uuid)):
@@ -125,6 +128,7 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                         info = rebooted
                         log.info("The guest has rebooted. Protecting it as domain %d.", info.domid)
             if stop.requested:
+                stop_markers.create(options.run_dir, info.uuid)
                 log.warning(
                     "Stopped by the operator. Domain %d (%s) is not protected. To protect it again, start "
                     "`checkpointd primary`.",

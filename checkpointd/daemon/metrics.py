@@ -30,9 +30,10 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, StateSetMetricFamily
 
 from checkpointd import __version__
-from checkpointd.daemon.states import RoleState
+from checkpointd.daemon.states import RoleState, SecondaryState
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, ReplicaDiskStatus, ReplicaStatus, ScrubStatus
 from checkpointd.daemon.status_snapshot import Status, StatusSnapshot, is_protected
+from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.wire.messages import Divergence
 
 if TYPE_CHECKING:
@@ -185,7 +186,26 @@ class GuestMetrics(Metrics, Generic[Status]):
             "Alarms raised. See the log for details.",
             snapshot.alarms if snapshot else self.alarms,
         )
-        yield from self._collect_status(snapshot.status if snapshot else None)
+        status = snapshot.status if snapshot else None
+        yield _gauge_of("term", "The guest's term, which increases with each failover.", status.term if status else 0)
+        verdict = GaugeMetricFamily(
+            "checkpointd_guest_state",
+            "1 for the guest's state and problem code, as this role determines them; absent if it has no part in it.",
+            labels=["state", "reason"],
+        )
+        if status and (not status.inactive or status.state is SecondaryState.ENDED):
+            guest_state, problem = status.verdict
+            verdict.add_metric([guest_state.value, problem.code if problem else ""], 1)
+        yield verdict
+        fitness = (status.fitness if status else NO_EVIDENCE).by_resource()
+        yield _family_of(
+            GaugeMetricFamily,
+            "resource_failed",
+            "1 if this host's storage, state directory or client network has failed for the guest.",
+            "resource",
+            {resource.value: evidence.failed for resource, evidence in fitness.items()},
+        )
+        yield from self._collect_status(status)
 
     def _collect_status(self, status: Status | None) -> Iterator[Metric]:
         """Yield the series of one role."""
@@ -324,6 +344,11 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         yield _gauge_of("interval_seconds", "Target time between two checkpoints.", interval_ns / NS)
         yield _gauge_of(
             "output_waiting_seconds", "Upper bound for the age of the oldest buffered packet.", waiting_ns / NS
+        )
+        yield _gauge_of(
+            "epoch_age_seconds",
+            "Age of the last acknowledged epoch; absent before the first.",
+            NEVER if status is None or status.epoch_age_ns is None else status.epoch_age_ns / NS,
         )
         yield from self._collect_colo(status.colo if status else None)
 

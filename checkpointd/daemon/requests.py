@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 Reply = TypeVar("Reply")
 
 TIMEOUT: Final = 5.0  # s; allows for an overloaded host, or for one slow client that is served first
+METRICS_TIMEOUT: Final = 3.0  # s; a daemon that hangs must not fail the scrape of its host, which may take 5 s
 
 
 class Request(Generic[Reply]):
@@ -47,6 +48,8 @@ class Status(Request[Any]):
 @dataclass(frozen=True)
 class Metrics(Request[str]):
     """Return the metrics in Prometheus's text format."""
+
+    timeout = METRICS_TIMEOUT
 
 
 # -------------------------------------------------------------------- to a primary

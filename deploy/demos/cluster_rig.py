@@ -33,6 +33,7 @@ class ClusterHost(Closing):
         directory.mkdir()
         self.name = name
         self.rig = Rig(directory)
+        self.metrics = f"{HOST}:{free_port()}"  # the address of the agent's metrics
         self.hypervisor = EmbeddedHypervisor(name, self.rig.run_dir)
 
     def join(self, endpoints: str) -> str:
@@ -42,7 +43,7 @@ class ClusterHost(Closing):
 
     def power_on(self) -> None:
         """Start the agent, as a boot would. It starts everything else."""
-        self.rig.start("agent", "agent", "--no-metrics").ready()
+        self.rig.start("agent", "agent", "--metrics", self.metrics).ready()
 
     def power_off(self) -> None:
         """Kill all of the host's processes at one instant, and delete what was only in its memory."""

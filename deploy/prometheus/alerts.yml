@@ -1,7 +1,207 @@
-# Alerts on symptoms, per guest. They remain valid across guest reboots and failovers.
-# The job that scrapes `checkpointd agent` on both hosts must be named `checkpointd`.
+# The rules on which the dashboard is based, and alerts on symptoms. They remain valid across reboots and failovers.
+# The job that scrapes `checkpointd agent` on every host must be named `checkpointd`.
 # To validate this file: promtool check rules alerts.yml
 groups:
+  # Combines the hosts' reports into one series per host and guest, which continues when the reports end. A rule that
+  # reads its own last value has no time limit; its range only has to cover an outage of Prometheus.
+  # An alert takes at most 25 s: 5 s until the next scrape, 5 s for its timeout, 5 s until the next evaluation, and `for`.
+  - name: checkpointd-overview
+    interval: 5s
+    rules:
+      # The time of each host's last scrape, if that is recent and has succeeded. After its own restart, Prometheus
+      # returns older samples for five minutes.
+      - record: checkpointd:scraped
+        expr: max by (instance) (timestamp(up{job="checkpointd"}) > time() - 75 and up == 1)
+
+      # The name of each target. A member has its name in the cluster. Otherwise an `instance` without a port is a name.
+      - record: checkpointd:host_name
+        expr: >-
+          time() * group by (instance, host, cluster_id) (
+            topk by (instance) (1, timestamp(checkpointd_host_info{cluster_id!=""}))
+            or on (instance) label_replace(checkpointd_host_info, "host", "$1", "instance", "([^:]+)")
+            or on (instance) topk by (instance) (1, last_over_time(checkpointd:host_name[1d]))
+            or on (instance) label_replace(up{job="checkpointd"}, "host", "$1", "instance", "(.+)")
+          ) and on (instance) up{job="checkpointd"}
+
+      # The targets, except those that were removed from their cluster according to a member with quorum.
+      - record: checkpointd:host_expected
+        expr: >-
+          checkpointd:host_name unless (
+            checkpointd:host_name{cluster_id!=""}
+            and on (cluster_id) (checkpointd_host_info and on (instance) checkpointd_cluster_etcd_reachable == 1
+              unless on (instance) checkpointd_cluster_frozen == 1)
+            unless on (host) checkpointd_cluster_host_up
+          )
+
+      - record: checkpointd:host_unfit
+        expr: >-
+          group by (host) (checkpointd:host_expected and on (instance) checkpointd_resource_failed == 1)
+
+      # 0: no data, 1: unreachable for at least half of the agents, 2: no etcd, 3: unfit, 4: drained, 5: up.
+      - record: checkpointd:host_state
+        expr: >-
+          0 * group by (host) (checkpointd:host_expected unless on (instance) checkpointd:scraped)
+          or 0 * group by (host) (checkpointd_cluster_host_up unless on (host) checkpointd:host_expected)
+          or 1 * group by (host) (avg by (host) (checkpointd_cluster_host_up and on (instance) checkpointd:scraped) <= 0.5)
+          or 2 * group by (host) (checkpointd:host_expected and on (instance) checkpointd_cluster_etcd_reachable == 0)
+          or 3 * checkpointd:host_unfit
+          or 4 * group by (host) (checkpointd_cluster_host_drained == 1)
+          or 5 * group by (host) (checkpointd:host_expected)
+
+      # Guests after `checkpointd unprotect`, unless they have since failed over in a pair.
+      - record: checkpointd:guest_left
+        expr: >-
+          max by (uuid) (checkpointd_cluster_guest_left_term)
+          unless max by (uuid) (checkpointd_term) > max by (uuid) (checkpointd_cluster_guest_left_term)
+
+      # The reports in the last scrape of each daemon. The agent reports for a primary that has left output blocked.
+      - record: checkpointd:daemon_report
+        expr: >-
+          group by (domain, uuid, instance, role, state, reason) (
+            (
+              timestamp(checkpointd_guest_state)
+              or label_replace(timestamp(checkpointd_output_blocked), "state", "blocked", "", "")
+              unless on (uuid, instance) checkpointd_guest_state{role="primary"}
+            ) >= on (instance) group_left () checkpointd:scraped
+          ) * on (instance) group_left (host) group by (instance, host) (topk by (instance) (1, checkpointd:host_name))
+
+      # The reports that count: those of the cluster's agents, else those of a pair's primary and standby, else that of a
+      # secondary that has started the guest.
+      - record: checkpointd:guest_report
+        expr: >-
+          group by (domain, uuid, instance, role, state, reason, host, standby) (
+            (timestamp(checkpointd_cluster_guest_state) and checkpointd_cluster_guest_state == 1)
+            >= on (instance) group_left () checkpointd:scraped
+          )
+          or on (uuid) (
+            checkpointd:daemon_report{role!="secondary"}
+            or group without (host) (label_replace(checkpointd:daemon_report{role="secondary"}, "standby", "$1", "host", "(.+)"))
+            unless on (uuid, instance) checkpointd_state{checkpointd_state=~"active|ended"} == 1
+          )
+          or on (uuid) checkpointd:daemon_report{state!="stopped"} unless on (uuid) checkpointd:guest_left
+          or on (uuid) checkpointd:daemon_report unless on (uuid) checkpointd:guest_left
+
+      # 1 from a guest's first report until there is evidence that it was stopped, unprotected or renamed; then 0.
+      - record: checkpointd:guest_expected
+        expr: >-
+          group by (domain, uuid) (checkpointd:guest_report unless checkpointd:guest_report{role="secondary", state="stopped"})
+          or 0 * (last_over_time(checkpointd:guest_expected[1d]) == 1)
+          and on (uuid) (checkpointd:guest_report or checkpointd:guest_left or checkpointd_protection_stopped)
+          or last_over_time(checkpointd:guest_expected[1d]) == 1
+
+      # Some hosts report the guest as safe and others do not, or it is reported as protected on two hosts.
+      - record: checkpointd:guest_disputed
+        expr: >-
+          group by (domain, uuid) (
+            checkpointd:guest_report{state=~"protected|stopped"}
+            and on (uuid) count by (uuid) (group by (uuid, state) (checkpointd:guest_report)) > 1
+            or count by (domain, uuid) (group by (domain, uuid, host) (checkpointd:guest_report{state="protected", host!=""})) > 1
+          )
+
+      # 0: no data, 1: hosts disagree, 2: blocked, 3: switching, 4: unknown, 5: unprotected, 6: syncing, 7: protected,
+      # 8: stopped. The first match counts. `protected` needs a report that names the host and one that names the standby.
+      - record: checkpointd:guest_state
+        expr: >-
+          min by (domain, uuid) (
+            checkpointd:guest_disputed
+            or on (uuid) 2 * checkpointd:guest_report{state="blocked"}
+            or on (uuid) 3 * checkpointd:guest_report{state="switching"}
+            or on (uuid) 4 * checkpointd:guest_report{state="unknown"}
+            or on (uuid) 5 * checkpointd:guest_report{state="unprotected"}
+            or on (uuid) 6 * checkpointd:guest_report{state="syncing"}
+            or on (uuid) 7 * checkpointd:guest_report{state="protected", host!=""} and on (uuid) checkpointd:guest_report{standby!=""}
+            or on (uuid) 8 * checkpointd:guest_report{state="stopped"}
+            or on (uuid) 4 * checkpointd:guest_report
+            or on (uuid) 0 * (checkpointd:guest_expected == 1)
+          )
+
+      # The same with the host, the standby and the reason that most reports name.
+      - record: checkpointd:guest_summary
+        expr: >-
+          checkpointd:guest_state
+          + on (uuid) group_left (host) 0 * topk by (uuid) (1, count by (uuid, host) (checkpointd:guest_report{host!=""}
+            or on (uuid) label_replace(checkpointd:guest_state, "host", "unknown", "", "")))
+          + on (uuid) group_left (standby) 0 * topk by (uuid) (1, count by (uuid, standby) (checkpointd:guest_report{standby!=""}
+            or on (uuid) label_replace(checkpointd:guest_state >= 5, "standby", "none", "", "")
+            or on (uuid) label_replace(checkpointd:guest_state, "standby", "unknown", "", "")))
+          + on (uuid) group_left (reason) 0 * topk by (uuid) (1, count by (uuid, reason) (checkpointd:guest_report{reason!=""}
+            or on (uuid) checkpointd:guest_state))
+
+      - alert: CheckpointdGuestMissing
+        expr: checkpointd:guest_state == 0
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-missing"
+          summary: "No host reports {{ $labels.domain }}"
+          description: >-
+            The guest may be down, and its other alerts cannot fire. Check that its hosts are on, and run `checkpointd
+            status` there.
+
+      - alert: CheckpointdHostsDisagree
+        # Hosts are scraped at different times, so they disagree briefly at each change. An isolated agent always does.
+        expr: >-
+          checkpointd:guest_disputed
+          unless on (uuid) (checkpointd:guest_report and on (instance) checkpointd_cluster_etcd_reachable == 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#hosts-disagree"
+          summary: "The hosts disagree about the state of {{ $labels.domain }}"
+          description: >-
+            The guest may be unprotected. Compare the output of `checkpointd status {{ $labels.domain }}` on all hosts.
+
+      - alert: CheckpointdAgentDown
+        # A drained host has five minutes to reboot.
+        expr: >-
+          checkpointd:host_state == 0
+          unless on (host) (checkpointd_cluster_host_drained == 1 and on (host) max_over_time(checkpointd:host_state[5m]) > 0)
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#agent-is-down"
+          summary: "Prometheus cannot scrape {{ $labels.host }}"
+          description: >-
+            No other alert can fire for this host. If the guests of a pair have failed over, it was fenced: leave it off
+            for now. Otherwise run `systemctl status checkpointd` there.
+
+      - alert: CheckpointdHostDown
+        # At least half of the agents cannot reach it, or no agent is left to report. A drained host may be rebooting.
+        expr: >-
+          (
+            avg by (host) (checkpointd_cluster_host_up and on (instance) checkpointd:scraped)
+            or 0 * group by (host) (checkpointd:host_expected{cluster_id!=""})
+          ) <= 0.5
+          unless on (host) checkpointd_cluster_host_drained == 1
+        for: 10s
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#host-is-down"
+          summary: "The agent on {{ $labels.host }} is unreachable"
+          description: >-
+            The host, its agent or its network is down. Its guests fail over if the host is lost. Run `checkpointd
+            status` on another host.
+
+      - alert: CheckpointdHostUnfit
+        # It lasts for 15 minutes, because a resource is no longer tested once its guest has moved away.
+        expr: group by (host) (last_over_time(checkpointd:host_unfit[15m]))
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-stays-on-an-unfit-host"
+          summary: "The storage, state directory or client network of {{ $labels.host }} has failed"
+          description: >-
+            Its guests move if their standby is fit. Run `checkpointd status` and `checkpointd history` for the cause.
+
+      - alert: CheckpointdNoTargets
+        expr: absent(up{job="checkpointd"})
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#agent-is-down"
+          summary: "Prometheus has no target in the job checkpointd"
+          description: >-
+            No host is monitored. Add every agent to a job with that name in prometheus.yml.
+
   - name: checkpointd
     rules:
       - alert: CheckpointdUnprotected
@@ -11,6 +211,7 @@ groups:
           time() - min by (domain, uuid) (checkpointd_unprotected_timestamp_seconds) > 60
           unless on (uuid) checkpointd_protected_timestamp_seconds{role="primary"}
           unless on (uuid) checkpointd_cluster_guest_state
+          unless on (uuid) (checkpointd:guest_left unless on (uuid) checkpointd:guest_report)
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-unprotected"
@@ -162,19 +363,20 @@ groups:
             {{ $labels.domain }}` for the reason.
 
       - alert: CheckpointdProtectionEnded
-        # Reported by the secondary, because the primary has exited. Expires after an hour: the stop may be intentional.
+        # Reported by the secondary, because the primary has exited. It is one cause of CheckpointdGuestMissing.
         expr: >-
           checkpointd_state{checkpointd_state="invalidated"} == 1
           and on (uuid, instance) max_over_time(checkpointd_state{checkpointd_state="standby"}[1h]) == 1
           unless on (uuid) checkpointd_state{role="primary"}
-          unless on (uuid) checkpointd_cluster_guest_state
+          unless on (uuid) (checkpointd_cluster_guest_state or checkpointd:guest_left)
+          unless on (uuid) last_over_time(checkpointd:guest_expected[1h]) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#protection-has-ended"
           summary: "Protection of {{ $labels.domain }} has ended"
           description: >-
-            The guest has ended, or its primary was stopped or has aborted. No failover is possible. Run `checkpointd
+            The guest has crashed, or its primary has aborted. No failover is possible. Run `checkpointd
             history {{ $labels.domain }}` on the guest's host for the reason, then start the primary if required.
 
       - alert: CheckpointdAuditMismatch
@@ -276,17 +478,6 @@ groups:
             Its metrics are missing, so its other alerts cannot fire. Read its log, and run `checkpointd status` on that
             host.
 
-      - alert: CheckpointdAgentDown
-        expr: up{job="checkpointd"} == 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#agent-is-down"
-          summary: "Prometheus cannot scrape {{ $labels.instance }}"
-          description: >-
-            No other alert can fire for this host. If its guests have failed over, it was fenced: leave it off for now.
-            Otherwise run `systemctl status checkpointd` there.
-
       - alert: CheckpointdSlowFailover
         expr: >-
           sum by (domain, uuid, instance) (increase(checkpointd_failover_duration_seconds_sum[15m])
@@ -339,20 +530,6 @@ groups:
           description: >-
             A host failure would lose the guest. Run `checkpointd status {{ $labels.domain }}` on any host for the
             cause.
-
-      - alert: CheckpointdHostDown
-        # At least half of the agents cannot reach it. A drained host may be rebooting.
-        expr: >-
-          avg by (host) (checkpointd_cluster_host_up) <= 0.5
-          unless on (host) checkpointd_cluster_host_drained == 1
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#host-is-down"
-          summary: "The agent on {{ $labels.host }} is unreachable"
-          description: >-
-            The host, its agent or its network is down. Its guests fail over if the host is lost. Run `checkpointd
-            status` on another host.
 
       - alert: CheckpointdEtcdUnreachable
         expr: checkpointd_cluster_etcd_reachable == 0

@@ -45,6 +45,11 @@ class ExitStatus:
             return NextAction.RESIZE
         return NextAction.AWAIT_REBOOT if self.guest is EndReason.REBOOT else NextAction.EXIT
 
+    def is_deliberate(self, *, stop_requested: bool) -> bool:
+        """Return whether an operator has ended protection or the guest, so that no host is expected to report it."""
+        by_operator = stop_requested or self.guest in (EndReason.POWEROFF, EndReason.DESTROYED, EndReason.MOVED)
+        return by_operator and self.next_action(stop_requested=stop_requested) is NextAction.EXIT
+
     @property
     def unprotected(self) -> Problem | None:
         """Why the next engine starts in the state `unprotected`. None: it starts in `connecting`."""

@@ -39,7 +39,7 @@ LENGTHENED = {
     "daemon.history": ("CLOSE_TIMEOUT",),
     "daemon.http": ("REQUEST_TIMEOUT",),
     "daemon.logs": ("CLOSE_TIMEOUT",),
-    "daemon.requests": ("TIMEOUT",),
+    "daemon.requests": ("METRICS_TIMEOUT", "TIMEOUT"),
     "devices.block.capture.nbd_server": ("READY_TIMEOUT", "RECONNECT_TIMEOUT", "RESTART_GRACE", "RING_FULL_TIMEOUT"),
     "devices.net.buffer": ("FLUSH_TIMEOUT",),
     "ha.fencing.program": ("KILL_TIMEOUT",),

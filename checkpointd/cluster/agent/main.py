@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import select
+import time
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import ClusterState
-from checkpointd.daemon import logs, requests, systemd
+from checkpointd.daemon import logs, requests, stop_markers, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
@@ -55,6 +56,7 @@ class _Process:
         self._stop.serving(partial(wake_agent, options.run_dir))
         self.metrics = AgentMetrics()
         self.metrics.blocked_guests = lambda: [(guest.name, guest.uuid) for guest in blocked_outputs(options.run_dir)]
+        self.metrics.stopped_guests = lambda: stop_markers.recent(options.run_dir, time.time())
         serve(
             stack,
             options,
@@ -78,6 +80,7 @@ class _Process:
             if not self._wait():
                 return
             membership = Membership.load(self._options.state_dir)
+        self.metrics.host, self.metrics.cluster = membership.name, membership.cluster_id
         self._run_member(membership)
 
     def _wait(self) -> bool:

@@ -7,6 +7,7 @@ run directory, and queries their control sockets. Every agent exports its own vi
 from __future__ import annotations
 
 import logging
+import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
@@ -16,7 +17,7 @@ from typing import Any, Final, Literal
 from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
-from checkpointd.cluster.summary import ClusterSummary
+from checkpointd.cluster.summary import ClusterSummary, GuestSummary
 from checkpointd.daemon import registry, requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import Metrics
@@ -45,6 +46,8 @@ class AgentMetrics(Metrics):
         self.describe_process()
         self._up: dict[tuple[str, str], bool] = {}
         self.blocked_guests: Callable[[], list[tuple[str, str]]] = list  # name and UUID; called at each scrape
+        self.stopped_guests: Callable[[], list[str]] = list  # UUIDs; called at each scrape
+        self.host, self.cluster = socket.gethostname(), ""  # in a cluster: the member's name, and etcd's cluster ID
         self._summary: Callable[[], ClusterSummary | None] = lambda: None
         self._members: Callable[[], Mapping[str, bool]] = dict
         self.registry.register(self)  # before the counters, so that none in a scrape is older than its summary
@@ -96,6 +99,18 @@ class AgentMetrics(Metrics):
             ["domain", "uuid"],
             ((guest, 1) for guest in self.blocked_guests()),
         )
+        yield _gauges(
+            "protection_stopped",
+            "1 for an hour after an operator has stopped the guest or its primary.",
+            ["uuid"],
+            (([uuid], 1) for uuid in self.stopped_guests()),
+        )
+        yield _gauges(
+            "host_info",
+            "The name of this host, and the ID of its cluster if it is a member.",
+            ["host", "cluster_id"],
+            [([self.host, self.cluster], 1)],
+        )
         yield from self._collect_cluster(self._summary())
 
     def _collect_cluster(self, summary: ClusterSummary | None) -> Iterator[Metric]:
@@ -144,10 +159,21 @@ class AgentMetrics(Metrics):
         )
         yield _gauges(
             "cluster_guest_state",
-            "1 for the current state of each guest of the cluster.",
-            ["domain", "uuid", "state"],
-            (([guest.name, guest.uuid, guest.state.value], 1) for guest in guests),
+            "1 for the current state of each guest of the cluster, with its problem code, owner and standby.",
+            ["domain", "uuid", "state", "reason", "host", "standby"],
+            ((_labels_of(guest), 1) for guest in guests),
         )
+        yield _gauges(
+            "cluster_guest_left_term",
+            "The term in which `checkpointd unprotect` has removed the guest from the cluster.",
+            ["uuid"],
+            (([uuid], term) for uuid, term in (summary.left.items() if summary else ())),
+        )
+
+
+def _labels_of(guest: GuestSummary) -> list[str]:
+    reason = guest.detail.code if guest.detail else ""
+    return [guest.name, guest.uuid, guest.state.value, reason, guest.host, guest.standby or "none"]
 
 
 def metrics_of_host(run_dir: Path, own: AgentMetrics) -> str:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
 import subprocess
 import time
 import urllib.request
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -31,6 +32,12 @@ def program(name: str) -> str:
     if not found:
         pytest.skip(f"needs {name}: run deploy/setup --test")
     return found
+
+
+def promtool(*arguments: str) -> None:
+    """Run promtool, which must succeed."""
+    done = subprocess.run([program("promtool"), *arguments], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 class Prometheus(Closing):
@@ -84,6 +91,15 @@ class Prometheus(Closing):
     def close(self) -> None:
         self._process.kill()
         self._process.wait()
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop the process meanwhile. Connections are accepted, and get no reply."""
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
 
     def get(self, path: str, **parameters: str | float) -> str:
         """Raises OSError."""

@@ -31,11 +31,11 @@ class TwoHosts(Closing):
             self._b.environment["CHECKPOINTD_STATE_DIR"] = self._a.environment["CHECKPOINTD_STATE_DIR"]
             self._b.secondary().ready()
             self.addresses = {name: f"127.0.0.1:{Rig.udp_port()}" for name in guests}
-            engines = []
+            self.primaries = {}
             for domid, (name, address) in enumerate(self.addresses.items(), FIRST):
                 self._a.guest_is_up(self._a.guest(domid, "--name", name, "--listen", address, "--disk", "1MiB"))
-                engines.append(self._a.primary(domid))
-            for engine in engines:
+                self.primaries[name] = self._a.primary(domid)
+            for engine in self.primaries.values():
                 engine.state("protected")
             hosts = {name: f"127.0.0.1:{port}" for name, port in agents.items()}
             self.prometheus = stack.enter_context(Prometheus(directory / "prometheus", hosts, scrape))

@@ -36,8 +36,9 @@ def values(registry: CollectorRegistry) -> dict[str, float]:
 
 
 def lasting(registry: CollectorRegistry) -> set[str]:
-    """Return the series other than timestamp gauges."""
-    return set(values(registry)) - {f"checkpointd_{name}_timestamp_seconds" for name in MOMENTS}
+    """Return the series other than timestamp gauges, and the one whose labels are the guest's state."""
+    names = {name for name in values(registry) if not name.startswith("checkpointd_guest_state")}
+    return names - {f"checkpointd_{name}_timestamp_seconds" for name in MOMENTS}
 
 
 def outcome(**fields: int) -> Any:
@@ -166,7 +167,17 @@ def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
             units = {"histogram": ("_seconds", "_pages")}
             assert family.name.endswith(units.get(family.type, ("",))), family.name
             for sample in family.samples:
-                allowed = {"kind", "phase", "result", "event", "reason", "le", "version", "checkpointd_state"}
+                allowed = {
+                    "resource",
+                    "kind",
+                    "phase",
+                    "result",
+                    "event",
+                    "reason",
+                    "le",
+                    "version",
+                    "checkpointd_state",
+                }
                 assert set(sample.labels) <= allowed | {"role", "domain", "uuid", "interface", "by", "cause", "state"}
 
 

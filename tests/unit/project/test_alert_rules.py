@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,8 @@ from typing import Any
 import pytest
 
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
-from tests.support.rigs.prometheus import DEPLOY, program
+from tests.support.outages import OUTAGES
+from tests.support.rigs.prometheus import DEPLOY, promtool
 
 RULES = DEPLOY / "prometheus" / "alerts.yml"
 EVERY = 30  # s between two samples, and between two evaluations
@@ -126,8 +126,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | series("up", {"job": "checkpointd", "instance": "b"}, (20, 1))
         | pauses(5, 15),
         {4.5: set(), 5: {"Failover"}}
-        | {minute: {"Failover", "Unprotected"} for minute in (6.5, 7, 8, 9)}
-        | {minute: {"Failover", "Unprotected", "AgentDown"} for minute in range(10, 16)},
+        | {minute: {"Failover", "Unprotected", "AgentDown"} for minute in (6.5, *range(7, 16))},
     ),
     "a split brain, until one copy is discarded": (
         series("split_brain", SECONDARY, (5, 0), (10, 1), (5, 0)),
@@ -199,7 +198,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         healthy(10) | series("last_committed_timestamp_seconds", SECONDARY, (5, lambda now: now), (5, 300)),
         {5: set(), 7: {"ReplicationStalled"}},
     ),
-    "protection is stopped": (
+    "the primary aborts": (
         states(PRIMARY, (5, "protected"), (75, "")) | states(SECONDARY, (5, "standby"), (75, "invalidated")),
         {6: set(), 8: {"ProtectionEnded"}, 60: {"ProtectionEnded"}, 70: set()},
     ),
@@ -249,7 +248,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | states(SECONDARY, (5, "standby"), (10, "active"))
         | host_up("a", "a", (5, 1), (5, None), (5, 1))
         | host_up("b", "a", (5, 1), (5, 0), (5, 1)),
-        {5.5: set(), 7: {"GuestUnprotected", "HostDown"}, 9.5: {"GuestUnprotected", "HostDown"}, 10: set()},
+        {5.5: {"HostDown"}, 7: {"GuestUnprotected", "HostDown"}, 9.5: {"GuestUnprotected", "HostDown"}, 10: set()},
     ),
     "cluster: an isolated agent raises no alert for the others": (
         guest_states("a", (10, "protected"))
@@ -330,6 +329,8 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
 
 def case(name: str) -> dict[str, Any]:
     samples, expected = SCENARIOS[name]
+    for host in "abc":  # scraped, unless the scenario has that series
+        samples = series("up", {"job": "checkpointd", "instance": host}, (max(expected) + 1, 1)) | samples
     return {
         "name": name,
         "interval": f"{EVERY}s",
@@ -347,11 +348,6 @@ def case(name: str) -> dict[str, Any]:
     }
 
 
-def promtool(*arguments: str) -> None:
-    done = subprocess.run([program("promtool"), *arguments], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_alerts_in_scenario_fire_exactly_as_expected(name: str, tmp_path: Path) -> None:
@@ -360,7 +356,18 @@ def test_alerts_in_scenario_fire_exactly_as_expected(name: str, tmp_path: Path) 
     promtool("test", "rules", str(file))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OUTAGES)
+def test_first_screen_and_alerts_after_outage_are_prompt_and_lasting(name: str, tmp_path: Path) -> None:
+    file = tmp_path / "test.yml"
+    file.write_text(
+        json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "5s", "tests": [OUTAGES[name].case()]})
+    )
+    promtool("test", "rules", str(file))
+
+
 def test_every_alert_fires_in_some_scenario() -> None:
     promtool("check", "rules", str(RULES))
     named = set(re.findall(r"- alert: Checkpointd(\w+)", RULES.read_text()))
-    assert named == set().union(*(alerts for _, expected in SCENARIOS.values() for alerts in expected.values()))
+    in_overview = {alert for each in OUTAGES.values() for alert, _ in each.alerts}
+    assert named == in_overview.union(*(alerts for _, expected in SCENARIOS.values() for alerts in expected.values()))

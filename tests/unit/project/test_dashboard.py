@@ -15,10 +15,11 @@ from typing import Any
 import pytest
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.cog.plugins import register_default_plugins
-from grafana_foundation_sdk.models.dashboard import Dashboard
+from grafana_foundation_sdk.models.dashboard import Dashboard, DataTransformerConfig
 
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
+from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus
 from checkpointd.primary.colo import problems
 from checkpointd.primary.machine import PrimaryState
@@ -28,6 +29,8 @@ from tests.support.fakes.driver import publish
 from tests.support.rigs.prometheus import DEPLOY
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
+PANELS = [panel for each in DASHBOARD["panels"] for panel in each.get("panels", [each])]  # also those inside a row
+RULES = (DEPLOY / "prometheus" / "alerts.yml").read_text()
 
 
 def schema_errors(document: dict[str, Any]) -> list[str]:
@@ -58,6 +61,8 @@ def type_errors(value: Any, kind: Any, at: str) -> Iterator[str]:
     arguments = typing.get_args(kind)
     if kind in (object, typing.Any):  # panel-specific options, which have their own annotations
         kind = type(value)
+    if kind is DataTransformerConfig:  # Panel.from_json() does not decode these
+        value = kind.from_json(value)
     match typing.get_origin(kind) or kind:
         case typing.Union | types.UnionType:
             tried = [list(type_errors(value, one, at)) for one in arguments]
@@ -93,10 +98,10 @@ def test_dashboard_matches_grafana_schema() -> None:
         (("panels", 0, "gridPos", "w"), "wide"),
         (("panels", 0, "titel"), "a typo"),
         (("panels", 0, "options", "colorMode"), "loud"),
-        (("panels", 4, "options", "showValue"), "sometimes"),
-        (("panels", 5, "fieldConfig", "defaults", "custom", "lineWidth"), "2"),
-        (("panels", 5, "targets", 0, "legend"), "not a field of a Prometheus query"),
-        (("panels", 5, "targets", 0, "instant"), 1),
+        (("panels", 7, "options", "showValue"), "sometimes"),
+        (("panels", 9, "fieldConfig", "defaults", "custom", "lineWidth"), "2"),
+        (("panels", 9, "targets", 0, "legend"), "not a field of a Prometheus query"),
+        (("panels", 9, "targets", 0, "instant"), 1),
         (("templating", "list", 1, "type"), "question"),
         (("refresh",), True),
     ],
@@ -112,19 +117,27 @@ def test_schema_check_with_invalid_field_reports_error(path: tuple[str | int, ..
 
 def test_panels_do_not_overlap() -> None:
     taken: dict[tuple[int, int], str] = {}
-    for panel in DASHBOARD["panels"]:
+    for panel in PANELS:
         x, y, w, h = (panel["gridPos"][side] for side in "xywh")
         assert x + w <= 24
         for cell in ((column, row) for column in range(x, x + w) for row in range(y, y + h)):
             assert taken.setdefault(cell, panel["title"]) == panel["title"]
-    assert len({panel["id"] for panel in DASHBOARD["panels"]}) == len(DASHBOARD["panels"])
+    assert len({panel["id"] for panel in PANELS}) == len(PANELS)
 
 
 def test_prometheus_console_supports_every_panel_unit() -> None:
     page = (DEPLOY / "prometheus" / "consoles" / "checkpointd.html").read_text()
     known = {*re.findall(r"^  (\w+): \[\[", page, re.MULTILINE), *re.findall(r'unit === "(\w+)"', page)}
-    with_numbers = [panel for panel in DASHBOARD["panels"] if panel["type"] != "state-timeline"]
-    assert {panel["fieldConfig"]["defaults"]["unit"] for panel in with_numbers} <= known
+    used = set(re.findall(r'"unit"(?:, "value")?: "(\w+)"', json.dumps(DASHBOARD)))
+    assert {"s", "dtdhms"} <= used <= known
+
+
+def test_every_guest_state_has_the_same_number_in_rules_and_panels() -> None:
+    numbers = dict(re.findall(r'(\d) \* checkpointd:guest_report{state="(\w+)"', RULES))
+    assert list(numbers.values()) == list(GuestState)
+    for title in ("Guests", "Guest history"):
+        (panel,) = (each for each in PANELS if each["title"] == title)
+        assert numbers.items() <= set(re.findall(r'"(\d)": {"text": "(\w+)"', json.dumps(panel)))
 
 
 def test_panel_queries_use_existing_series_and_states() -> None:
@@ -135,11 +148,13 @@ def test_panel_queries_use_existing_series_and_states() -> None:
         for family in metrics.registry.collect():  # a family has no samples until its label values occur
             known |= {family.name, f"{family.name}_total", *(sample.name for sample in family.samples)}
     states = {str(state) for state in (*PrimaryState, *SecondaryState)}
-    for panel in DASHBOARD["panels"]:
+    for panel in PANELS:
         for target in panel["targets"]:
             text = target["expr"]
             named = set(re.findall(r"\bcheckpointd_\w+", text))
-            assert named
+            recorded = set(re.findall(r"\bcheckpointd:\w+", text))
+            assert named or recorded
+            assert recorded <= set(re.findall(r"- record: (.+)", RULES)), panel["title"]
             assert named <= known | {"checkpointd_state"}, panel["title"]
             for pattern in re.findall(r'checkpointd_state=~"(.*?)"', text):
                 assert set(pattern.split("|")) <= states
@@ -158,8 +173,8 @@ def test_colo_panels_and_alerts_select_label_values_that_the_daemons_export() ->
         )
         for family in (*primary.registry.collect(), *secondary.registry.collect()):
             exported |= {(sample.name, *label) for sample in family.samples for label in sample.labels.items()}
-    queries = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
-    text = " ".join([*queries, (DEPLOY / "prometheus" / "alerts.yml").read_text()])
+    queries = [target["expr"] for panel in PANELS for target in panel["targets"]]
+    text = " ".join([*queries, RULES])
     selected = {
         (name, label, value)
         for name, matchers in re.findall(r"(checkpointd_(?:colo|secondary_vm)_\w+){(.*?)}", text)

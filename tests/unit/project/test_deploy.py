@@ -30,9 +30,9 @@ def series() -> set[str]:
 
 def test_alerts_use_existing_series() -> None:
     text = (DEPLOY / "prometheus" / "alerts.yml").read_text()
-    expressions = re.findall(r"expr: (.*?)\n        (?:for|labels):", text, re.DOTALL)
+    expressions = re.findall(r"expr: (.*?)\n(?:\n|        for:|        labels:)", text, re.DOTALL)
     named = set(re.findall(r"\bcheckpointd_\w+", " ".join(expressions)))
-    assert len(expressions) == text.count("- alert: ") > 5
+    assert len(expressions) == text.count("- alert: ") + text.count("- record: ") > 5
     assert named - series() - {"checkpointd_state"} == set()
 
 

@@ -11,6 +11,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.primary.machine.problems import LATER_TERM, STOPPED
+from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import protected
 
 
@@ -44,3 +45,11 @@ def test_stop_for_resize_reaches_exit_status() -> None:
     machine = protected()
     machine.handle(e.StopRequested(resize=True), 0)
     assert machine.handle(e.InvalidatedReceived(), 1)[-1] == e.Exit(ExitStatus(0, STOPPED, resize=True))
+
+
+def test_exit_is_deliberate_only_after_an_operator_has_ended_protection_or_the_guest() -> None:
+    reason = Problem("stop-requested", "Text.")
+    ends = {end for end in (None, *EndReason) if ExitStatus(0, reason, end).is_deliberate(stop_requested=False)}
+    assert ends == {EndReason.POWEROFF, EndReason.DESTROYED, EndReason.MOVED}
+    assert ExitStatus(0, reason).is_deliberate(stop_requested=True)
+    assert not ExitStatus(0, reason, detached=True).is_deliberate(stop_requested=True)

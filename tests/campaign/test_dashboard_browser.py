@@ -1,0 +1,153 @@
+"""The dashboard's first screen in Chromium, with a real Prometheus, through the outages of a cluster and of a pair.
+
+Each step leaves a screenshot in .state/dashboard. The README's picture is a copy of cluster-recovered.png.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
+from deploy.demos.cluster_rig import ClusterRig
+from tests.support import ROOT
+from tests.support.clock import IN_REAL_TIME
+from tests.support.processes import until
+from tests.support.rigs.browser import Browser
+from tests.support.rigs.prometheus import Prometheus
+from tests.support.rigs.two_hosts import TwoHosts
+
+pytestmark = pytest.mark.campaign
+
+SCREENSHOTS = ROOT / ".state" / "dashboard"
+SCRAPE = 5  # s, as in the guide
+ALERT_WITHIN = 30  # s
+STEP_TIMEOUT = 180  # s
+HISTORY = 100  # s of service before and after the failover, for the graphs
+SAFE = ["Yes: all guests are protected", "green"]
+NO_DATA = ["No data from any host", "red"]
+READ_SCREEN = """
+const panel = title => [...document.querySelectorAll("section")].find(each => each.firstChild.textContent === title);
+const colour = element => element?.style.background.slice("var(--".length, -1);
+const rows = title => [...panel(title)?.querySelectorAll("tbody tr") ?? []]
+  .filter(row => row.getBoundingClientRect().bottom < innerHeight)
+  .map(row => [...[...row.cells].map(cell => cell.innerText), colour(row.querySelector(".filled"))]);
+const answer = panel("Is everything safe?");
+return [[answer?.lastChild.innerText, colour(answer)], rows("Guests"), rows("Hosts"), rows("Alerts")];
+"""
+
+
+@dataclass(frozen=True)
+class Screen:
+    """The visible texts. The answer and each row end with their colour."""
+
+    answer: list[str]
+    guests: list[list[str]]
+    hosts: list[list[str]]
+    alerts: list[list[str]]
+
+    @property
+    def placement(self) -> list[list[str]]:
+        """The name, state, host and standby of each guest."""
+        return [row[:4] for row in self.guests]
+
+    def alerted(self, alert: str) -> set[str]:
+        """Return the guests or hosts for which the alert fires."""
+        rows = (row for row in self.alerts if row[0] != "pending" and row[1] == f"Checkpointd{alert}")
+        return {guest or host for _, _, guest, host, _ in rows}
+
+
+@pytest.fixture
+def browser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Browser]:
+    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)  # the browser's load must not cause a failover
+    SCREENSHOTS.mkdir(parents=True, exist_ok=True)
+    with Browser(tmp_path / "browser", 1280, 900) as started:
+        yield started
+
+
+def wait_for(browser: Browser, name: str, condition: Callable[[Screen], object]) -> Screen:
+    """Wait until the page, which is never reloaded, meets the condition. Save a screenshot as `name`."""
+    deadline = time.monotonic() + STEP_TIMEOUT
+    while not condition(screen := Screen(*browser.evaluate(READ_SCREEN))) and time.monotonic() < deadline:
+        time.sleep(1)
+    browser.screenshot(SCREENSHOTS / f"{name}.png")
+    assert condition(screen), screen
+    return screen
+
+
+def test_first_screen_of_cluster_follows_failover_and_total_outage(tmp_path: Path, browser: Browser) -> None:
+    with ExitStack() as stack:
+        rig = stack.enter_context(ClusterRig(tmp_path, members=1))
+        alpha, beta, gamma = rig.hosts.values()
+        clients = stack.enter_context(ExitStack())
+        for host, name in ((alpha, "db"), (beta, "mail"), (gamma, "web")):
+            info = host.create_guest(name, "--memory", "8MiB", "--disk", "1MiB")
+            host.run("protect", name)
+            transport = clients.enter_context(closing(UdpTransport(str(info.config["address"]))))
+            load = KvLoad(transport, seed=1, pause=0.2, timeout=STEP_TIMEOUT)
+            clients.callback(load.stop)
+            load.start()
+        targets = {host.metrics: host.metrics for host in rig.hosts.values()}  # the names have to come from the agents
+        prometheus = stack.enter_context(Prometheus(tmp_path / "prometheus", targets, SCRAPE))
+        browser.open(f"{prometheus.url}/consoles/checkpointd.html?range=5m")
+
+        def is_protected(screen: Screen) -> bool:
+            return screen.hosts == [[name, "up", "green"] for name in rig.hosts] and screen.placement == [
+                [each["name"], "protected", each["host"], each["standby"]] for each in beta.status()["guests"]
+            ]
+
+        screen = wait_for(browser, "cluster-healthy", lambda now: now.answer == SAFE and is_protected(now))
+        assert all(row[4].endswith("s") for row in screen.guests), "each guest has a lag"
+        time.sleep(HISTORY)
+
+        alpha.power_off()
+        screen = wait_for(browser, "cluster-degraded", lambda now: now.alerted("AgentDown") == {"alpha"})
+        assert (screen.answer[1], screen.hosts[0]) == ("red", ["alpha", "no data", "red"])
+        wait_for(browser, "cluster-failover", lambda now: now.alerted("Failover") == {"db"})
+        alpha.power_on()
+        time.sleep(HISTORY)
+        wait_for(browser, "cluster-recovered", lambda now: now.answer[1] == "orange" and is_protected(now))
+        clients.close()
+
+        beta.run("unprotect", "db")
+        wait_for(browser, "cluster-unprotect", lambda now: {row[0] for row in now.guests} == {"mail", "web"})
+
+        for host in rig.hosts.values():
+            host.power_off()
+        expected = {"CheckpointdGuestMissing", "CheckpointdAgentDown", "CheckpointdHostDown"}
+        until(lambda: prometheus.firing().keys() >= expected, "the alerts", ALERT_WITHIN)
+        screen = wait_for(
+            browser,
+            "cluster-outage",
+            lambda now: now.answer == NO_DATA and now.alerted("GuestMissing") == {"mail", "web"},
+        )
+        assert screen.hosts == [[name, "no data", "red"] for name in rig.hosts]
+        assert [(row[1], row[-1]) for row in screen.guests] == [("no data", "red")] * 2
+
+
+def test_first_screen_of_pair_follows_failover_and_loss_of_prometheus(tmp_path: Path, browser: Browser) -> None:
+    with TwoHosts(tmp_path, ("mail", "shop"), scrape=SCRAPE) as hosts:
+        browser.open(f"{hosts.prometheus.url}/consoles/checkpointd.html?range=5m")
+        protected = [[name, "protected", "a", "b"] for name in ("mail", "shop")]
+        wait_for(browser, "pair-healthy", lambda now: now.answer == SAFE and now.placement == protected)
+
+        with hosts.prometheus.frozen():
+            unreachable = ["No data: Prometheus does not respond", "red"]
+            wait_for(browser, "prometheus-hangs", lambda now: now.answer == unreachable and not now.guests)
+
+        assert hosts.primaries["mail"].stop() == 0
+        wait_for(browser, "pair-stopped", lambda now: now.answer == SAFE and now.placement == protected[1:])
+
+        hosts.lose_a()
+        screen = wait_for(
+            browser,
+            "pair-failover",
+            lambda now: now.placement == [["shop", "unprotected", "b", "none"]] and now.alerted("AgentDown") == {"a"},
+        )
+        assert screen.answer == ["No: a guest is not protected", "red"]
+        assert "mail" not in {row[2] for row in screen.alerts}
