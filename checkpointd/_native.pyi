@@ -154,6 +154,7 @@ class _Output:
 class _WriteLog:
     CK_REGION_BYTES: int
     CK_SESSIONS: int
+    CK_DISKS_MAX: int
     CK_WRITE_MAX: int
     CK_WRITE_ZEROS: int
 

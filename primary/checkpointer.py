@@ -157,11 +157,13 @@ class Checkpointer:
         failpoints.point("primary.before-precopy")
         self._memory.clear_frames(step.arena)
         if step.start_resync:
+            if failure := self.volume_failure():
+                return failure
             try:
                 self._disks.start_resync()
             except CheckpointdError as error:
                 self._metrics.failed()
-                return e.StageFailed(f"cannot start the disk resync: {error}")
+                return self.volume_failure() or e.StageFailed(f"cannot start the disk resync: {error}")
         self._disks.throttle(unthrottled=step.unthrottled)
         writes = self._take_writes(step.arena)
         if isinstance(writes, e.PrimaryEvent):
@@ -174,14 +176,24 @@ class Checkpointer:
         """
         if self._disks is None:
             return 0
+        if failure := self.volume_failure():  # after the pause, so an error that is in the captured memory is found
+            self._memory.dirty.requeue(arena)
+            return failure
         try:
             writes = self._disks.take(arena, self._memory.key, closed, epoch)
         except NativeError as error:
             self._memory.dirty.requeue(arena)
             self._metrics.failed()
+            if failure := self.volume_failure():  # it has just ended the logging of writes
+                return failure
             return e.WriteLogOverflow() if isinstance(error, WriteLogOverflowError) else e.StageFailed(str(error))
         self._stats.wrote(writes)
         return writes
+
+    def volume_failure(self) -> e.VolumeFailed | None:
+        """Return the event for an I/O error that the guest may have received. Raises HypervisorError."""
+        problem = self._disks.guest_error() if self._disks else None
+        return e.VolumeFailed(problem) if problem else None
 
     # ------------------------------------------------------------ staged parts
 
@@ -272,6 +284,8 @@ class Checkpointer:
         if outcome.status == TOO_MANY:
             return e.ArenaOverflow(outcome.dirty)
         ended = self._domain.ended()
+        if failure := self.volume_failure():  # the guest may have crashed, or failed to suspend, because of it
+            return failure
         if ended is None and outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):
             ended = EndReason.HOST_LOST
         if ended is not None:
@@ -286,6 +300,9 @@ class Checkpointer:
         return e.StageFailed(str(outcome.problem), outcome.pause_ns, outcome.suspend_pending_ns, output_closed, waiting)
 
     def _output_waiting(self) -> bool:
+        """Return whether buffered output may be what keeps the guest from suspending."""
+        if self._disks and self._disks.is_busy():  # the likelier cause, and then the replica is the better copy
+            return False
         try:
             return self._domain.output.stats().buffered_packets > 0
         except CheckpointdError as error:

@@ -371,7 +371,14 @@ def _destroy_obsolete(hypervisor: Hypervisor, domain: Domain) -> None:
     info = domain.info
     failpoints.point("primary.before-destroy")
     if domain.ended() is None:
-        hypervisor.destroy(info)
+        try:
+            hypervisor.destroy(info)
+        except HypervisorError as error:
+            if domain.ended() is None:
+                raise
+            log.warning(
+                "The obsolete domain is destroyed, but may still hold its volumes. Check this host's storage. %s", error
+            )
     deadline = time.monotonic() + DESTROY_TIMEOUT
     while any(each.domid == info.domid for each in hypervisor.domains()) and time.monotonic() < deadline:
         time.sleep(REBOOT_POLL)

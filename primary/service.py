@@ -37,7 +37,7 @@ from checkpointd.primary.colo_driver import ColoDriver, ColoEvent
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
 from checkpointd.primary.disk.content import ContentResponder
-from checkpointd.primary.disk.monitor import VolumePathMonitor
+from checkpointd.primary.disk.monitor import StorageMonitor, VolumePathMonitor
 from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
@@ -148,8 +148,9 @@ class PrimaryService:
         )
         self._network_monitor = ClientNetworkMonitor(options.run_dir, clock)
         self._state_probe = state_directory_probe(record.store, clock, full=Condition.UNKNOWN)
+        self._storage = StorageMonitor(disks, volumes, clock) if disks else None
         self._fitness = FitnessMonitor(
-            storage=lambda: OK,
+            storage=self._storage.evidence if self._storage else lambda: OK,
             state_directory=self._state_probe.evidence,
             client_network=self._network_monitor.evidence,
         )
@@ -171,6 +172,8 @@ class PrimaryService:
         self._content: ContentResponder | None = None
         disk_capture = None
         if disks:
+            if not replicated:
+                disks.write_log.clear_failed()
             thread = DiskThread(self._events.put)
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
@@ -443,6 +446,8 @@ class PrimaryService:
         try:
             if self._machine.state is PrimaryState.HANDED_OVER:
                 self._domain.isolate()  # the earlier engine may have died before it did
+            if self._storage:
+                self._storage.start()
             self._state_probe.start()
             self._network_monitor.follow(self._attachments, self._network)
             self._sender.start()
@@ -484,7 +489,8 @@ class PrimaryService:
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
             self._fencer.check_if_due(now)
             waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns
-            event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns)
+            storage_waiting = self._storage is not None and self._storage.is_waiting
+            event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns, storage_waiting)
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, e.Sent):
@@ -501,6 +507,9 @@ class PrimaryService:
             self.handle(translated)
         self._update_fitness()
         ended = self._domain.ended() if self._exit_status is None else None
+        suspect = ended is not None or (self._storage is not None and self._storage.has_error)
+        if suspect and (failure := self._checkpointer.volume_failure()):
+            self.handle(failure)  # first, because the guest may have crashed on that error
         if ended is not None:
             self.handle(e.GuestEnded(ended))
         elif self._exit_status is None and (problem := self._domain.problem):
@@ -711,6 +720,8 @@ class PrimaryService:
             self._check_storage()
 
     def _update_fitness(self) -> None:
+        if self._storage:
+            self._storage.observe()
         own, peer = self._fitness.read(), self._peer_fitness()
         if (own, peer) != (self._machine.fitness, self._machine.peer_fitness):
             self._fitness.report(own, self._domain.info.name, lambda problem: self._execute(e.Alarm(problem)))
@@ -719,12 +730,8 @@ class PrimaryService:
     def _check_storage(self) -> None:
         if self._paths:
             self._paths.tick()
-        disks = self._domain.disks
-        before, self._stall = self._stall, disks.stall() if disks else None
+        self._stall = self._storage.stall if self._storage else None
         self._metrics.storage_stalled(self._stall.seconds if self._stall else 0)
-        if self._stall and not before:
-            log.error("The guest's storage has stalled. %s", self._stall)
-            self._metrics.alarm()
 
     def _read_output(self) -> None:
         try:
@@ -757,6 +764,8 @@ class PrimaryService:
         if self._triggers is not None:
             self._triggers.close()
         self._sender.close()
+        if self._storage is not None:
+            self._storage.close()
         if self._comparer is not None:
             self._comparer.close()
         if self._disk_capture is not None:

@@ -136,6 +136,11 @@ class Disks(Protocol):
         ...
 
     @property
+    def retries_errors(self) -> bool:
+        """Whether a request that fails is retried until it succeeds, so that the guest never receives an error."""
+        ...
+
+    @property
     def trackers(self) -> Mapping[int, Tracker]:
         """The persistent change tracker of each disk that has one, by index in DomainInfo.disks."""
         ...
@@ -158,7 +163,17 @@ class Disks(Protocol):
         ...
 
     def stall(self) -> Stall | None:
-        """Return the volume whose I/O hangs, if any. Never blocks. Call it at least once a second."""
+        """Return the volume that has had requests in flight for the longest time without completing one. None: all are
+        idle. Never blocks. Call it at least once a second.
+        """
+        ...
+
+    def io_error(self) -> Problem | None:
+        """Return the error of a volume. Never blocks. Raises HypervisorError.
+
+        Unless `retries_errors`, the guest may have received it. The result then covers every error before this call,
+        outside a resync, and lasts until WriteLog.clear_failed(), even across engines.
+        """
         ...
 
     def fileno(self) -> int:

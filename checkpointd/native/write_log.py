@@ -148,6 +148,34 @@ class WriteLog:
         """
         self._state.lost = 1
 
+    @property
+    def failed(self) -> list[int]:
+        """The disks from whose volumes the guest may have received an I/O error since clear_failed()."""
+        return [disk for disk in range(self.disks) if self._state.failed[disk]]
+
+    def mark_failed(self, disk: int) -> None:
+        """Add a disk to `failed`. Any thread or process may call this."""
+        self._state.failed[disk] = 1
+
+    def clear_failed(self) -> None:
+        """Empty `failed`, because no replica from before the errors exists."""
+        self._state.failed = [0] * lib.CK_DISKS_MAX
+
+    @property
+    def refused_reads(self) -> int:
+        """How many reads the NBD server has failed. A mirror sends it each read that its volume has failed."""
+        return int(self._state.refused_reads)
+
+    @property
+    def io_steps(self) -> int:
+        """Grows when an embedded guest's host starts a call to the storage, and when that returns."""
+        return int(self._state.io_steps)
+
+    @property
+    def io_error(self) -> int:
+        """The errno of the request that an embedded guest's host is retrying; 0: there is none."""
+        return int(self._state.io_error)
+
     def mark_all(self, disk: int) -> None:
         """Mark all regions of a disk as written in the open epoch. No write may be logged concurrently."""
         first, count = self._state.first_region[disk], self.regions(disk)

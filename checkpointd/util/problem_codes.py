@@ -87,7 +87,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal[
         "protection-stopped", "guest-ended", "sync-abandoned", "stalled", "dirty-rate-too-high",
         "receive-buffer-too-small", "epoch-not-reserved", "devices-changed", "devices-unsupported", "output-bypass",
-        "device-model-lost", "memory-map-grown", "write-log-deleted", "volume-io-error",
+        "device-model-lost", "memory-map-grown", "write-log-deleted",
     ], "Protection has ended"]
     | Annotated[Literal[
         "no-fence", "fence-not-executable", "fence-misconfigured", "fence-check-failed", "record-unwritable",
@@ -130,8 +130,9 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["replica-unreadable"], "Disk is unreadable"]
     | Annotated[Literal[
         "storage-stalled", "peer-storage-stalled", "peer-storage-unusable", "volume-check-timeout", "quiesce-timeout",
-        "storage",
+        "storage", "storage-slow",
     ], "Storage has stalled"]
+    | Annotated[Literal["volume-io-error", "volume-full", "volume-read-only"], "Storage returns errors"]
     | Annotated[Literal["state-directory-full", "state-directory-failed"], "State directory has failed"]
     | Annotated[Literal[
         "uplink-down", "uplink-ambiguous", "vif-detached", "probe-address-unreachable",

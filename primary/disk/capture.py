@@ -21,6 +21,7 @@ from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY, Kind
 from checkpointd.wire.messages import SyncedDisks
 from checkpointd.wire.resync_state import ResumePoint, Span
@@ -80,6 +81,14 @@ class DiskCapture:
     def to_copy(self) -> int:
         """Bytes that the resync has left. Not 0 until every announced region is in a part."""
         return self._resync.left or self._unsent.nbytes
+
+    def guest_error(self) -> Problem | None:
+        """Return the I/O error that the guest may have received before this call. Raises HypervisorError."""
+        return None if self._disks.retries_errors else self._disks.io_error()
+
+    def is_busy(self) -> bool:
+        """Return whether a volume has requests in flight."""
+        return self._disks.stall() is not None
 
     def start_session(self, peer: SyncedDisks | None) -> None:
         """Start a session with a secondary whose disks are in the state `peer`; None: it has no usable disks."""

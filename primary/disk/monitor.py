@@ -1,18 +1,89 @@
-"""Checks that the paths of a running guest's disks still name the volumes that it writes to."""
+"""Monitors the volumes of a running guest: that they work, and that their paths still name them."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from checkpointd.daemon.fitness_monitor import Probe
+from checkpointd.devices.block import io_stall
+from checkpointd.devices.block.tracking.storage_probe import StorageProbe
 from checkpointd.primary.machine import problems
+from checkpointd.util.fitness import OK, Evidence
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.open_volume import OpenVolume
+    from checkpointd.hypervisor.base import Disks
 
 log = logging.getLogger(__name__)
+
+PROBE_INTERVAL: Final = 1.0  # s; each probe reads one block of each volume
+OBSERVE_INTERVAL_NS: Final = 250_000_000  # between two readings of the guest's own I/O
+# s without progress of the guest's I/O, after which the storage explains missing checkpoints: a Xen guest cannot
+# suspend meanwhile. This must be well below --max-output-delay, which would otherwise invalidate the replica.
+WAITING: Final = 1.0
+
+
+class StorageMonitor:
+    """Gathers the evidence about the volumes: from the guest's own I/O, and from a probe, as the guest may be idle."""
+
+    def __init__(self, disks: Disks, volumes: Mapping[str, OpenVolume], clock: Callable[[], int]) -> None:
+        self._disks = disks
+        self._clock = clock
+        self._volumes = [StorageProbe(str(volume.path), volume.source) for volume in volumes.values()]
+        self._calls = io_stall.PendingCalls()
+        hung = io_stall.hung("the guest's volumes")
+        self._probe = Probe("storage", self._test, clock, interval=PROBE_INTERVAL, hung=hung)
+        self._due_ns = 0
+        self._guest_stall: io_stall.Stall | None = None
+        self._guest_error: Problem | None = None
+
+    def start(self) -> None:
+        self._probe.start()
+
+    def close(self) -> None:
+        self._probe.close()
+
+    def observe(self) -> None:
+        """Read the state of the guest's I/O if that is due. Epoch loop thread only. Raises HypervisorError."""
+        if (now_ns := self._clock()) >= self._due_ns:
+            self._due_ns = now_ns + OBSERVE_INTERVAL_NS
+            self._guest_stall, self._guest_error = self._disks.stall(), self._disks.io_error()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the guest's requests to a volume make no progress."""
+        return self._guest_stall is not None and self._guest_stall.seconds >= WAITING
+
+    @property
+    def has_error(self) -> bool:
+        """Whether the last reading has found an error of the guest's I/O."""
+        return self._guest_error is not None
+
+    @property
+    def stall(self) -> io_stall.Stall | None:
+        """The I/O that hangs, if any. Thread-safe."""
+        stall = self._longest
+        return stall if stall and stall.hung else None
+
+    def evidence(self) -> Evidence:
+        """See EvidenceSource."""
+        return Evidence.worst(
+            [Evidence.of(self._guest_error), io_stall.evidence(self._longest), self._probe.evidence()]
+        )
+
+    @property
+    def _longest(self) -> io_stall.Stall | None:
+        return io_stall.longest([self._guest_stall, self._calls.oldest()])
+
+    def _test(self) -> Evidence:
+        for volume in self._volumes:
+            with self._calls.timing(volume.name):
+                if problem := volume.test():
+                    return Evidence.of(problem)
+        return OK
 
 
 class VolumePathMonitor:

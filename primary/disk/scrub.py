@@ -87,7 +87,7 @@ class Scrub:
         """Start a comparison if one is due. Return what was confirmed since the last call. `now` is in seconds."""
         self._now = now
         self._comparer.tick()
-        if self._suspects and self._disks.stall():  # a write may be in flight for any time
+        if self._suspects and (stall := self._disks.stall()) and stall.hung:  # a write may be in flight for any time
             self._suspects.clear()
         if not self._in_progress and now >= self._begin_at:
             self._begin_at = now + INTERVAL

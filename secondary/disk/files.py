@@ -21,11 +21,13 @@ from typing import Final, Protocol
 from checkpointd.devices.block import geometry, open_volume
 from checkpointd.devices.block.io_stall import PendingCalls
 from checkpointd.devices.block.journal_superblock import AREAS, BLOCK
+from checkpointd.devices.block.tracking.storage_probe import StorageProbe
 from checkpointd.devices.block.volume import loop_of
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.native.extents import Runs
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import BytesLike
 
 STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
@@ -95,6 +97,8 @@ class DirectFile:
         self._buffer = mmap.mmap(-1, 2 * STEP)  # page-aligned, as O_DIRECT requires
         self._view = memoryview(self._buffer)  # the first half is for writes, the second for reads
         self._reading = threading.Lock()  # held during read() and close()
+        self._probe = StorageProbe(self.name, Path(f"/proc/self/fd/{self._fd}"))
+        self._probing = threading.Lock()  # held during probe() and close()
         try:
             self._opened = os.fstat(self._fd)
             self.is_raw_file = stat.S_ISREG(self._opened.st_mode)
@@ -166,6 +170,13 @@ class DirectFile:
         with self._calls.timing(self.name):
             return open_volume.of_descriptor(self._fd, self._path)
 
+    def probe(self) -> Problem | None:
+        """See StorageProbe.test(). Any thread may call this."""
+        with self._probing, self._calls.timing(self.name):
+            if self._fd < 0:
+                raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+            return self._probe.test()
+
     def is_at_path(self) -> bool | None:
         """Return whether the path still names the open volume; None: it names nothing. Any thread may call this."""
         try:
@@ -200,7 +211,7 @@ class DirectFile:
 
     def close(self) -> None:
         """Close the file. Idempotent."""
-        with self._reading:
+        with self._probing, self._reading:
             if self._fd >= 0:
                 self._view.release()
                 self._buffer.close()

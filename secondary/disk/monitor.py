@@ -1,4 +1,4 @@
-"""Schedules the checks that a replica's volumes are still the ones that the secondary has written."""
+"""Schedules the checks that a replica's volumes work, and are still the ones that the secondary has written."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import threading
 from dataclasses import dataclass
 from typing import Final
 
+from checkpointd.devices.block import io_stall
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.util.fitness import UNKNOWN, Evidence
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 
@@ -24,7 +26,9 @@ class VolumesVerified:
 
 
 class VolumeMonitor:
-    """Runs GuestDisks.verify() on the disks thread: periodically, and before a fence or a claim."""
+    """Runs GuestDisks.verify() on the disks thread: periodically, and before a fence or a claim. The periodic
+    check also probes the volumes, because an idle guest causes no I/O.
+    """
 
     def __init__(self, disks: GuestDisks, jobs: JobQueue[VolumesVerified]) -> None:
         """`jobs`: of the disks thread."""
@@ -34,13 +38,31 @@ class VolumeMonitor:
         self._fence_check = threading.Event()  # set unless a check before a fence is pending
         self._fence_check.set()
         self._fence_result: Problem | None = None
+        self._probed = UNKNOWN  # the last result of the probes
 
     def tick(self, now_ns: int) -> None:
         """Start a periodic check if one is due. Call on the server thread."""
-        if not self._disks.are_open or self._due_ns is None or now_ns < self._due_ns:
+        if self._due_ns is None:
             return
-        self._due_ns = None
-        self._jobs.submit(lambda: VolumesVerified(now_ns, self._disks.verify()))
+        if not self._disks.are_open:
+            self._due_ns, self._probed = 0, UNKNOWN
+        elif now_ns >= self._due_ns:
+            self._due_ns = None
+            self._jobs.submit(lambda: self._check(now_ns))
+
+    def evidence(self) -> Evidence:
+        """Return what is known about the volumes and the journal of a guest with disks. See EvidenceSource."""
+        disks = self._disks
+        probed = self._probed if disks.are_open and disks.calls.is_recent else UNKNOWN
+        return Evidence.worst([io_stall.evidence(disks.calls.oldest()), Evidence.of(disks.problem), probed])
+
+    def _check(self, started_ns: int) -> VolumesVerified:
+        problem = self._disks.verify()
+        try:
+            self._probed = Evidence.of(self._disks.probe())
+        except OSError:
+            self._probed = UNKNOWN
+        return VolumesVerified(started_ns, problem)
 
     def on_verified(self, event: VolumesVerified) -> None:
         """Schedule the next periodic check."""

@@ -232,6 +232,15 @@ class GuestDisks:
         self.volume_problem = problem
         return problem
 
+    def probe(self) -> Problem | None:
+        """Return the first problem that DirectFile.probe() finds with a volume. Raises OSError."""
+        return next(filter(None, (volume.probe() for volume in self._volumes.values())), None)
+
+    @property
+    def problem(self) -> Problem | None:
+        """The error that the last verify(), sync() or read of a region has found."""
+        return self.volume_problem or self.sync_problem or next(iter([*self.unreadable.values()]), None)
+
     @property
     def stall(self) -> Stall | None:
         """The call to a volume or the journal that hangs, if any."""

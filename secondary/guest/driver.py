@@ -64,7 +64,7 @@ from checkpointd.secondary.machine.states import REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.util.fitness import OK, Fault
+from checkpointd.util.fitness import OK, Evidence, Fault
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
@@ -126,7 +126,9 @@ class GuestDriver:
         self._colo = SecondaryVmDriver(uuid, host, guests, self.machine, worker, jobs, self._connections, metrics)
         self._network_monitor = ClientNetworkMonitor(host.options.run_dir, clock)
         self._fitness = FitnessMonitor(
-            storage=lambda: OK, state_directory=host.state_directory, client_network=self._network_monitor.evidence
+            storage=self._storage_evidence,
+            state_directory=host.state_directory,
+            client_network=self._network_monitor.evidence,
         )
         self._handover_ns = 0  # when the last HANDOVER was accepted
         self._stall: Problem | None = None  # of the storage, at the last tick
@@ -465,14 +467,20 @@ class GuestDriver:
         self._volume_monitor.tick(now_ns)
         stall = self._worker.disks.stall
         self._metrics.storage_stalled(stall.seconds if stall else 0)
-        before, self._stall = self._stall, self._monitor.storage_stall()
-        if self._stall and not before:
-            self._raise_alarm(self._stall)
+        self._stall = self._monitor.storage_stall()
+
+    def _storage_evidence(self) -> Evidence:
+        hello = self._connections.hello
+        return OK if hello and not hello.info.disks else self._volume_monitor.evidence()
+
+    def _on_unfit(self, problem: Problem) -> None:
+        if problem != self._worker.disks.problem:  # the job that finds such a problem reports it
+            self._raise_alarm(problem)
 
     def _tick_fitness(self) -> None:
         own, peer = self._fitness.read(), self._liveness.peer_fitness
         if (own, peer) != (self.machine.fitness, self.machine.peer_fitness):
-            self._fitness.report(own, self.label, self._raise_alarm)
+            self._fitness.report(own, self.label, self._on_unfit)
             self._handle(ev.FitnessChanged(own, peer))
 
     def _drop_partial_copy(self) -> None:

@@ -121,9 +121,7 @@ class ReplicaWorker:
 
     def problem(self) -> Problem | None:
         """Return why a promotion of the complete replica is likely to fail."""
-        disks = self.disks
-        fault = disks.volume_problem or disks.sync_problem or next(iter([*disks.unreadable.values()]), None)
-        return self._restorer.problem() or fault
+        return self._restorer.problem() or self.disks.problem
 
     # ------------------------------------------------------------ on the replica thread
 

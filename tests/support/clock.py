@@ -44,6 +44,8 @@ OPTIONS = {
 # The failure timeouts that have no option.
 FIXED_TIMEOUTS = {
     "checkpointd.devices.block.io_stall.LIMIT": _DAY_NS // 10**9,
+    "checkpointd.devices.block.io_stall.SLOW": _DAY_NS // 10**9,
+    "checkpointd.primary.disk.monitor.WAITING": _DAY_NS // 10**9,
     "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
     "checkpointd.daemon.fitness_monitor.DEADLINE_NS": _DAY_NS,

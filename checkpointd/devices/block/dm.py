@@ -62,6 +62,11 @@ class MirrorStatus(NamedTuple):
     in_sync: int  # regions that are identical on both devices
     devices: str  # one letter per device: A alive; D write, F flush, R read or S sync failure
 
+    @property
+    def volume_failed(self) -> bool:
+        """The kernel sets this before it completes the request, and clears it with the next table."""
+        return self.devices[0] != "A"
+
 
 def device_name(uuid: str, disk: str) -> str:
     """Return the name of the device for a guest's disk: /dev/mapper/ckpt-UUID-xvda."""
@@ -247,6 +252,13 @@ def number(name: str) -> Device:
     """Return the major and minor number of a device. Raises OSError: ENXIO if there is none."""
     device = _HEAD.unpack_from(_call(_INFO, name))[10]
     return os.major(device), os.minor(device)
+
+
+def is_busy(name: str) -> bool:
+    """Return whether a device exists and has requests in flight."""
+    with suppress(OSError):
+        return any(map(int, Path("/sys/dev/block/{}:{}/inflight".format(*number(name))).read_bytes().split()))
+    return False
 
 
 def number_of(path: str) -> Device:

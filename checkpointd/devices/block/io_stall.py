@@ -3,25 +3,54 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
+from checkpointd.util.fitness import OK, Condition, Evidence
+from checkpointd.util.problem import Problem
+
 # s; an overloaded disk completes a request within a few seconds, and the kernel's own timeout for one is 30 s.
 LIMIT: Final = 15.0
+# s; a volume that completes nothing for this long is not known to work. A large flush can take seconds.
+SLOW: Final = 5.0
+HINT: Final = (
+    "Check for a full thin pool (`lvs`), a suspended volume (`dmsetup info`), a frozen file system or a lost storage "
+    "path (`dmesg`)."
+)
 
 
 class Stall(NamedTuple):
-    """A volume that has not completed a request for LIMIT or longer."""
+    """A volume with requests in flight, and the time since it has completed one."""
 
     name: str  # its path
     seconds: float
 
+    @property
+    def hung(self) -> bool:
+        return self.seconds >= LIMIT
+
     def __str__(self) -> str:
-        return (
-            f"I/O to {self.name} has hung for {self.seconds:.0f} s. Check for a full thin pool (`lvs`), a suspended "
-            "volume (`dmsetup info`), a frozen file system or a lost storage path (`dmesg`)."
-        )
+        return f"I/O to {self.name} has hung for {self.seconds:.0f} s. {HINT}"
+
+
+def longest(stalls: Iterable[Stall | None]) -> Stall | None:
+    return max(filter(None, stalls), key=lambda stall: stall.seconds, default=None)
+
+
+def hung(name: str) -> Evidence:
+    """Return the evidence about a volume whose I/O hangs. Unlike a Stall, it does not change with time."""
+    return Evidence.of(Problem("storage-stalled", f"I/O to {name} has hung for at least {LIMIT:g} s.", HINT))
+
+
+def evidence(stall: Stall | None) -> Evidence:
+    """Return what a stall shows about the storage. It is unknown after SLOW, and has failed after LIMIT."""
+    if stall and stall.hung:
+        return hung(stall.name)
+    if stall and stall.seconds >= SLOW:
+        message = f"I/O to {stall.name} has been waiting for at least {SLOW:g} s."
+        return Evidence(Condition.UNKNOWN, Problem("storage-slow", message, HINT))
+    return OK
 
 
 class PendingCalls:
@@ -31,6 +60,7 @@ class PendingCalls:
         """`clock` returns seconds."""
         self._clock = clock
         self._pending: dict[object, tuple[float, str]] = {}
+        self._returned = clock()  # when the last call returned
 
     @contextmanager
     def timing(self, name: str) -> Iterator[None]:
@@ -40,32 +70,54 @@ class PendingCalls:
         try:
             yield
         finally:
+            self._returned = self._clock()
             del self._pending[key]
+
+    def oldest(self) -> Stall | None:
+        """Return the oldest pending call. Never blocks."""
+        pending, now = self._pending.copy(), self._clock()
+        return longest(Stall(name, now - since) for since, name in pending.values())
 
     def stall(self) -> Stall | None:
         """Return the oldest pending call if it has exceeded LIMIT. Never blocks."""
-        now = self._clock()
-        since, name = min(self._pending.copy().values(), default=(now, ""))
-        return Stall(name, now - since) if name and now - since >= LIMIT else None
+        oldest = self.oldest()
+        return oldest if oldest and oldest.hung else None
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether a call has returned within LIMIT."""
+        return self._clock() - self._returned < LIMIT
+
+
+class Progress:
+    """Times the requests of another process, from successive readings of a counter. Pure."""
+
+    def __init__(self, name: str) -> None:
+        """`name`: the volume to report."""
+        self._name = name
+        self._count: int | None = None  # at the last reading; None: no request was in flight
+        self._since = 0.0  # s; the first reading with that count
+
+    def observe(self, count: int, now: float, *, busy: bool) -> Stall | None:
+        """Take a reading made at `now` (s). `count` changes when a request completes. `busy`: one is in flight."""
+        if count != self._count:
+            self._since = now
+        self._count = count if busy else None
+        return Stall(self._name, now - self._since) if busy else None
 
 
 class DeviceProgress:
-    """Detects a stall of a block device that others use, from successive readings of its `stat` file in sysfs
-    (Documentation/block/stat.rst). Pure.
+    """Times the requests to a block device. Reads and writes count separately, because a full thin pool or a frozen
+    file system continues to serve reads. Pure.
     """
 
     def __init__(self, name: str) -> None:
-        """`name`: the path to report."""
-        self._name = name
-        self._counts: tuple[str, ...] = ()
-        self._since = 0.0  # s; the last reading at which the device was idle or had made progress
+        """`name`: the volume to report."""
+        self._reads, self._writes = Progress(name), Progress(name)
 
-    def observe(self, stat: str, now: float) -> Stall | None:
-        """Take a reading made at `now` (s), and return the stall if there is one."""
-        fields = stat.split()
-        # Device-mapper counts a request when it is submitted, but adds its duration only on completion.
-        counts = (fields[3], fields[7])  # ms spent on reads and on writes
-        busy = int(fields[8]) > 0  # requests in flight
-        if not busy or counts != self._counts:
-            self._counts, self._since = counts, now
-        return Stall(self._name, now - self._since) if busy and now - self._since >= LIMIT else None
+    def observe(self, stat: str, inflight: str, now: float) -> Stall | None:
+        """Take a reading of these two files in sysfs (Documentation/block/stat.rst), made at `now` (s)."""
+        fields, (reading, writing) = stat.split(), map(int, inflight.split())
+        # Device-mapper counts a request when it is submitted, but adds its duration (ms) only on completion.
+        reads = self._reads.observe(int(fields[3]), now, busy=reading > 0)
+        return longest([reads, self._writes.observe(int(fields[7]), now, busy=writing > 0)])

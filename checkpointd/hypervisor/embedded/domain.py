@@ -8,15 +8,17 @@ import socket
 import struct
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from checkpointd.devices.block.io_stall import PendingCalls, Stall
+from checkpointd.devices.block.io_stall import Progress, Stall
 from checkpointd.devices.block.tracking import era_map
 from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.devices.net.packet_mirror import mirror_socket_pair
@@ -36,6 +38,7 @@ ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cos
 # s; timeout of is_alive(). A host replies within milliseconds. If it is stopped or starved, so is its guest.
 ALIVE_TIMEOUT = 0.5
 MAP_TIMEOUT = 1.0  # s; a host maps an extent within microseconds, and the engine must not hang with a stopped one
+_VOLUME = "the guest's disk file"  # for messages
 
 
 def tracker_of(info: DomainInfo, era_file: Path, volume: Path) -> Tracker:
@@ -55,19 +58,27 @@ class EmbeddedDisks:
     """The disk of an embedded guest. The guest's host serves it (csrc/disk.h), and shares its write log."""
 
     stable_writes = True  # the guest leaves a request's page unchanged until it completes
+    retries_errors = True
 
     def __init__(
-        self, send: Callable[[Message], Message], tracker: Tracker, memory: int, wanted: int, file: int, size: int
+        self,
+        info: DomainInfo,
+        send: Callable[[Message], Message],
+        tracker: Tracker,
+        memory: int,
+        wanted: int,
+        file: int,
     ) -> None:
         """Take ownership of the descriptors: the write log, its half-full eventfd, and the disk's file, which may be
-        larger than the disk's `size` in bytes. `send` sends a request to the guest's host. Raises NativeError.
+        larger than the disk. `send` sends a request to the guest's host. Raises NativeError.
         """
         self.trackers = {0: tracker}
         self._request = send
         self._wanted = wanted
         self._file = file
-        self._size = size
-        self._calls = PendingCalls()
+        self._info = info
+        self._size = info.disks[NAME]
+        self._progress = Progress(_VOLUME)
         try:
             self._recorder = WriteLog(memory)
         except BaseException:
@@ -83,6 +94,7 @@ class EmbeddedDisks:
 
     def watch(self) -> None:
         self._request({"op": "watch-disk"})
+        toolstack.await_writes(self._info)
 
     def copy(self, disk: int, regions: Sequence[int]) -> None:
         assert disk == 0, "an embedded guest has one disk"
@@ -92,11 +104,15 @@ class EmbeddedDisks:
     def read(self, disk: int, region: int) -> bytes:
         assert disk == 0, "an embedded guest has one disk"
         at = region * REGION_BYTES
-        with self._calls.timing("the guest's disk file"):
-            return os.pread(self._file, min(REGION_BYTES, self._size - at), at)
+        return os.pread(self._file, min(REGION_BYTES, self._size - at), at)
 
     def stall(self) -> Stall | None:
-        return self._calls.stall()  # the scrub reads continuously
+        steps = self._recorder.io_steps
+        return self._progress.observe(steps, time.monotonic(), busy=steps % 2 == 1)
+
+    def io_error(self) -> Problem | None:
+        number = self._recorder.io_error
+        return volume_problem(_VOLUME, number) if number else None
 
     def fileno(self) -> int:
         return self._wanted
@@ -221,9 +237,7 @@ class EmbeddedDomain:
         try:
             if of_disk:
                 tracker = tracker_of(self._info, Path(answer["era_file"]), Path(f"/proc/self/fd/{of_disk[2]}"))
-                self._disks = EmbeddedDisks(
-                    self._call, tracker, of_disk[0], of_disk[1], of_disk[2], sum(self._info.disks.values())
-                )
+                self._disks = EmbeddedDisks(self._info, self._call, tracker, *of_disk)
             self._arm_faults()
         except BaseException:
             self.close()

@@ -186,9 +186,9 @@ class GuestHost:
             while (reason := self.ended()) is None:
                 if self._pointer.failure:
                     raise HypervisorError(
-                        f"The guest's host has failed: {os.strerror(-self._pointer.failure)}. Its input log or disk "
-                        "cannot be written, or its memory holds no guest. The guest has stopped. Check the free "
-                        "space in the run directory, then start the guest again."
+                        f"The guest's host has failed: {os.strerror(-self._pointer.failure)}. Its input log cannot be "
+                        "written, its disk cannot be read, or its memory holds no guest. The guest has stopped. Check "
+                        "the free space in the run directory, then start the guest again."
                     )
                 for key, _ in self._selector.select():
                     key.data()
@@ -305,26 +305,17 @@ class GuestHost:
                 self._require_engine(connection)
                 (mirror,) = descriptors
                 lib.host_set_mirror(self._pointer, os.dup(mirror))
-            case "watch-disk" | "copy-disk" as op:
+            case "watch-disk":
                 self._require_engine(connection)
-                if self._volume is None:
-                    raise HypervisorError(
-                        "This guest has no disk. The engine's request for a disk is an internal error. Report this "
-                        "as a bug, with the archive from `checkpointd diagnose`."
-                    )
-                disk = ffi.addressof(self._pointer.disk)
-                if op == "watch-disk":
-                    lib.disk_watch(disk)
-                else:
-                    regions = [int(region) for region in request["regions"]]
-                    lib.disk_copy(disk, regions, len(regions))
+                lib.disk_watch(self._disk())
+            case "copy-disk":
+                self._require_engine(connection)
+                regions = [int(region) for region in request["regions"]]
+                lib.disk_copy(self._disk(), regions, len(regions))
             case "next-era":
-                if self._volume is None:
-                    raise HypervisorError(
-                        "This guest has no disk. The engine's request for a disk is an internal error. Report this "
-                        "as a bug, with the archive from `checkpointd diagnose`."
-                    )
-                answer = {"era": lib.disk_next_era(ffi.addressof(self._pointer.disk))}
+                answer = {"era": lib.disk_next_era(self._disk())}
+            case "disk-batch":
+                answer = {"batch": check(lib.disk_batch(self._disk()), "Cannot write to the guest's disk")}
             case "pause":
                 lib.host_pause(self._pointer, True)
             case "isolate":
@@ -353,6 +344,14 @@ class GuestHost:
                     "the installed release."
                 )
         self._answer(connection, answer)
+
+    def _disk(self) -> Any:
+        if self._volume is None:
+            raise HypervisorError(
+                "This guest has no disk. The engine's request for a disk is an internal error. Report this as a bug, "
+                "with the archive from `checkpointd diagnose`."
+            )
+        return ffi.addressof(self._pointer.disk)
 
     def _release_address(self) -> None:
         """Free the guest's UDP address for its next host, which may be in the same network namespace."""

@@ -260,13 +260,17 @@ class EmbeddedHypervisor:
         toolstack.unpause(info)
 
     def remove(self, uuid: str) -> None:
-        """See Hypervisor. A host that is hung, or waits at the start gate, is killed."""
+        """See Hypervisor. A host that is hung, or waits at the start gate, is killed. One whose guest is destroyed
+        only waits for its disk: a kill would not end it, and its last write would then count as another program's.
+        """
         hosts = {last.host} if (last := read_last_domains(self.namespace).get(uuid)) else set()
         for info in self.domains():
             if info.uuid == uuid:
                 hosts.add(info.host)
                 with suppress(HypervisorError):
                     toolstack.destroy(info, DESTROY_GRACE)
+        if (last := read_last_domains(self.namespace).get(uuid)) and last.end is EndReason.DESTROYED:
+            hosts.discard(last.host)
         for host in hosts:
             if not kill_and_wait(host, KILL_TIMEOUT) and is_alive(host):
                 raise HypervisorError(

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 BALLOON_BATCH = 4096  # pfns per request: less than 48 KiB of JSON, which is within MESSAGE_MAX
 BOOT_TIMEOUT = 60.0  # s; a host starts within a second, unless the start gate waits for an unreachable peer
 BOOT_POLL = 0.02  # s; a new domain raises no event
+WRITE_POLL = 0.005  # s; about the time of one flush
 EXIT_TIMEOUT = 30.0  # s; a host syncs its disk, of at most 1 GiB, before it exits
 _PERSISTENT = (".disk", ".inputs")  # the files of a namespace that survive a power failure
 
@@ -154,7 +155,27 @@ def open_volume(info: DomainInfo) -> int:
 
 def next_era(info: DomainInfo) -> int:
     """Start a new era of the guest's disk, and return its number (Tracker.next_era)."""
-    return int(_request(info, {"op": "next-era"}, protocol.TIMEOUT)["era"])
+    era = int(_request(info, {"op": "next-era"}, protocol.TIMEOUT)["era"])
+    await_writes(info)
+    return era
+
+
+def await_writes(info: DomainInfo) -> None:
+    """Wait for the disk writes that are in progress. The guest's host does not wait, so that it serves other requests
+    while the disk hangs. Raises HypervisorError if they fail or time out.
+    """
+
+    def batch() -> int:
+        return int(_request(info, {"op": "disk-batch"}, protocol.TIMEOUT)["batch"])
+
+    deadline, first = time.monotonic() + protocol.TIMEOUT, batch()
+    while first and batch() == first:
+        if time.monotonic() >= deadline:
+            raise HypervisorError(
+                f"A write to the disk of {info.name} has not completed within {protocol.TIMEOUT:g} s. Check this "
+                "host's storage (`dmesg`)."
+            )
+        time.sleep(WRITE_POLL)
 
 
 def pause(info: DomainInfo) -> None:

@@ -6,11 +6,12 @@ import threading
 import uuid as uuids
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.net import state as output_state
 from checkpointd.devices.net.checks import check_host
@@ -245,7 +246,11 @@ class XenHypervisor:
         guest = self.guests().get(uuid)
         if guest is not None and guest.info is not None:
             # Not as a unit: systemd starts none while the host shuts down, which is when it is drained.
-            lifecycle.run(("xl", "destroy", str(guest.info.domid)), unit=False)
+            try:
+                lifecycle.run(("xl", "destroy", str(guest.info.domid)), unit=False)
+            finally:
+                with suppress(OSError):  # the devices have been removed meanwhile
+                    NbdServer(self._run_dir, uuid).abandon()
         self.clear_end(uuid)
 
     def boot(self, info: DomainInfo, state_dir: Path) -> None:

@@ -93,7 +93,7 @@ static void record(struct ck_write_log *wlog, struct disk *disk, uint64_t offset
 static int handle_request(struct ck_write_log *wlog, struct disk *disk, const struct nbd_request *request,
                           uint64_t margin, int64_t timeout_ns)
 {
-    const struct ck_write_log_state *state = ck_write_log_state(wlog);
+    struct ck_write_log_state *state = ck_write_log_state(wlog);
     uint64_t offset = be64toh(request->from), bytes = be32toh(request->len), size = state->disk_bytes[disk->number];
 
     if (request->magic != htobe32(NBD_REQUEST_MAGIC))
@@ -106,7 +106,10 @@ static int handle_request(struct ck_write_log *wlog, struct disk *disk, const st
     if (command == NBD_CMD_READ) {
         bool in_margin = offset < margin ? bytes <= margin - offset : offset - margin >= size;
 
-        return in_margin ? reply_with_zeros(disk, request->handle, bytes) : reply(disk, request->handle, EIO);
+        if (in_margin)
+            return reply_with_zeros(disk, request->handle, bytes);
+        __atomic_fetch_add(&state->refused_reads, 1, __ATOMIC_SEQ_CST);     /* before the guest gets the error */
+        return reply(disk, request->handle, EIO);
     }
     offset -= margin;                       /* in the first margin this wraps around, and is refused */
     if (offset > size || bytes > size - offset)

@@ -58,6 +58,12 @@ struct ck_write_log_state {
     uint64_t busy;                  /* odd while a write is being recorded */
     uint64_t lost;                  /* 1: the ring has overflowed, and logging has stopped */
     uint64_t copy_left;             /* bytes of the requested resync copy that are still to be logged */
+    uint64_t refused_reads;         /* reads of a disk that have reached the NBD server (nbd_server.h) */
+    /* Changed by a writer that also accesses the volume, as an embedded guest's host does. */
+    uint64_t io_steps;              /* grows when a call to the storage starts and when it returns: odd in between */
+    uint64_t io_error;              /* the errno of the request that is being retried; 0: there is none */
+    /* Set by any process, and cleared by the primary. */
+    uint64_t failed[CK_DISKS_MAX];  /* 1: the guest may have received an I/O error from this disk's volume */
     /* Changed by the primary. */
     uint64_t copy_stop;             /* the copy pauses while `copy_left` is at most this; 0: never */
 };

@@ -29,6 +29,7 @@ def _meter_reads(name: str) -> None:
 
 def _install() -> None:
     from checkpointd.devices.block.tracking.change_log import ChangeLog
+    from checkpointd.devices.block.tracking.storage_probe import StorageProbe
     from checkpointd.primary.disk.capture import DiskCapture
     from checkpointd.primary.disk.scrub import Findings
 
@@ -47,6 +48,7 @@ def _install() -> None:
     _meter_reads("preadv")
     DiskCapture.take = metered_take  # type: ignore[method-assign, assignment]  # the meter
     DiskCapture.scrub = lambda *_: Findings([], [])  # type: ignore[method-assign]  # not part of a resync
+    StorageProbe.test = lambda *_: None  # type: ignore[method-assign]  # neither is this
     if os.environ.get("DISK_METER_PLANT"):
         ChangeLog.reopen = forgetful_reopen  # type: ignore[method-assign, assignment]  # the plant
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from checkpointd.devices.block.io_stall import Stall
+from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native import DigestKey
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
 from checkpointd.primary.disk.checksums import LocalChecksums, RegionComparer
+from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, RegionsReply, RegionsRequest
 
 if TYPE_CHECKING:
@@ -53,6 +57,7 @@ class FakeDisks:
     """The disks of one guest. A resync advances only with copy_some()."""
 
     stable_writes = True
+    retries_errors = False
 
     def __init__(self, sizes: Iterable[int], ring_bytes: int = 2 << 20) -> None:
         self.content = [bytearray(size) for size in sizes]
@@ -61,6 +66,7 @@ class FakeDisks:
         self._writer = Writer(self._memory, self._wanted)
         self.write_log = WriteLog(self._memory)
         self.trackers: dict[int, Tracker] = {}
+        self.pending: Stall | None = None
         self.late: list[tuple[int, int, bytes]] = []  # logged, but not yet on the disk
         self.regions: list[tuple[int, int]] = []  # disk and region that are still to be copied
 
@@ -99,8 +105,11 @@ class FakeDisks:
         del self.regions[:regions]
         self._publish()
 
-    def stall(self) -> None:
-        return None
+    def stall(self) -> Stall | None:
+        return self.pending
+
+    def io_error(self) -> Problem | None:
+        return volume_problem("the volume", errno.EIO) if self.write_log.failed else None
 
     def fileno(self) -> int:
         return self._wanted

@@ -14,7 +14,14 @@ from tests.support.timeouts import WITH_PRODUCT_TIMEOUTS
 
 FILES = sorted(Path(__file__).with_name("inside").glob("test_*.py"))
 # For CI: the mechanisms whose failure would lose a guest's data.
-SHORT = {"test_change_tracking", "test_disks", "test_overlay_devices", "test_overwrite_check", "test_storage"}
+SHORT = {
+    "test_change_tracking",
+    "test_disks",
+    "test_failed_storage",
+    "test_overlay_devices",
+    "test_overwrite_check",
+    "test_storage",
+}
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "tests.support.skips")
 
 

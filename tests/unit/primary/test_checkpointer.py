@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import errno
+from collections.abc import Callable, Iterator
 from unittest.mock import Mock, call
 
 import pytest
 
+from checkpointd.devices.block.io_stall import Stall
 from checkpointd.native import DigestKey
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.disk.capture import DiskCapture
@@ -97,6 +99,53 @@ def test_failed_checkpoint_with_only_disks_closed_leaves_output_alone(disks: Fak
     assert isinstance(failed, e.StageFailed)
     assert not failed.output_closed
     assert call.output.unplug() not in calls.mock_calls, "it was never plugged"
+
+
+def capturing(disks: FakeDisks, during: Callable[[], object], status: int = 0) -> tuple[Checkpointer, Mock]:
+    """Return a checkpointer with buffered output that calls `during` in each capture of memory, and its calls."""
+
+    def take(*_: object, **__: object) -> Mock:
+        during()
+        closed = (disks.write_log.close_epoch(), 7)
+        return Mock(resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, suspend_pending_ns=1)
+
+    calls = Mock(key=DigestKey(bytes(32)), take=take, precopy=take, clear_frames=take)
+    calls.ended.return_value = None
+    calls.output.stats.return_value.buffered_packets = 1
+    capture = DiskCapture(disks, 1, Mock(), Mock())
+    capture.start_resync()
+    return Checkpointer(calls, calls, capture, Mock(), Mock(), Mock()), calls
+
+
+BUFFERED = e.Checkpoint(0, 2, 0, close_output=True, buffering=True)
+CAPTURES: dict[str, Callable[[Checkpointer], e.PrimaryEvent]] = {
+    "checkpoint": lambda each: each.checkpoint(BUFFERED),
+    "precopy": lambda each: each.precopy(e.Precopy(0, 2, 0)),
+    "disks": lambda each: each.capture_disks(e.CaptureDisks(0, 2, 0, start_resync=False)),
+    "resync": lambda each: each.capture_disks(e.CaptureDisks(0, 2, 0, start_resync=True)),
+}
+
+
+@pytest.mark.parametrize("status", [0, -errno.EINPROGRESS, -errno.ESHUTDOWN])
+@pytest.mark.parametrize("kind", CAPTURES)
+def test_capture_volume_fails_meanwhile_stages_and_releases_nothing(disks: FakeDisks, kind: str, status: int) -> None:
+    checkpointer, calls = capturing(disks, lambda: disks.write_log.mark_failed(0), status)
+    assert isinstance(CAPTURES[kind](checkpointer), e.VolumeFailed)
+    calls.output.unplug.assert_not_called()
+
+
+def test_checkpoint_error_that_is_retried_is_staged(disks: FakeDisks) -> None:
+    disks.retries_errors = True
+    checkpointer, _ = capturing(disks, lambda: disks.write_log.mark_failed(0))
+    assert isinstance(checkpointer.checkpoint(BUFFERED), e.Staged)
+
+
+@pytest.mark.parametrize("pending", [None, Stall("volume", 0)])
+def test_suspend_timeout_is_attributed_to_output_only_with_idle_disks(disks: FakeDisks, pending: Stall | None) -> None:
+    disks.pending = pending
+    failed = capturing(disks, Mock(), -errno.EINPROGRESS)[0].checkpoint(BUFFERED)
+    assert isinstance(failed, e.StageFailed)
+    assert failed.output_waiting == (pending is None)
 
 
 def test_scrub_divergence_ends_protection_only_once_it_is_stored() -> None:

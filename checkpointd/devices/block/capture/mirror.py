@@ -19,14 +19,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from checkpointd.devices.block import dm
+from checkpointd.devices.block import dm, io_stall
 from checkpointd.devices.block.capture import dm_mirror_log
 from checkpointd.devices.block.capture.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
 from checkpointd.devices.block.capture.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
 from checkpointd.devices.block.dm import Device
-from checkpointd.devices.block.io_stall import DeviceProgress, Stall
+from checkpointd.devices.block.io_stall import DeviceProgress, Stall, longest
 from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.devices.block.tracking import dm_era
+from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from checkpointd.util.domain_info import DomainInfo
@@ -42,6 +43,7 @@ RING_SHARE: Final = 4  # a copy step fills a quarter of the ring, and starts onl
 # s; unless it hangs, a supervisor starts the NBD server or records an error in less, even if it must wait for the lock.
 SERVER_TIMEOUT: Final = LOCK_TIMEOUT + 10.0
 RESTART_TIMEOUT: Final = 120.0  # s; a new supervisor starts in half a minute even on an overloaded host
+STOP_TIMEOUT: Final = 30.0  # s; a table swap takes less, unless the storage hangs
 
 WRITE_LOG_DELETED: Final = Problem(
     "write-log-deleted",
@@ -54,6 +56,7 @@ class MirroredDisks:
     """All replicated disks of one guest. One thread at a time may call the methods."""
 
     stable_writes = False  # each leg of the mirror reads the guest's pages separately
+    retries_errors = False
 
     def __init__(
         self,
@@ -65,7 +68,7 @@ class MirroredDisks:
         """Open or create the write log, and wait until the guest's supervisor has started the NBD server. The disks'
         tables do not change until watch(). Raises HypervisorError.
 
-        `on_problem` is called on another thread when a disk can no longer be protected. `restart_supervisor` is called
+        `on_problem` is called on another thread when the write log has been deleted. `restart_supervisor` is called
         on any thread, and only if the supervisor is stopped or hung: until its successor is ready, no process would
         recover the guest or notify the secondary if this one died.
         """
@@ -108,6 +111,7 @@ class MirroredDisks:
         waits for them before it swaps a table.
         """
         devices = self._nbd_devices()  # without the lock: the thread may have to detach a failed mirror meanwhile
+        self._await_progress()
         with self._lock:
             for disk in self._disks:
                 if disk.machine.state is MirrorState.FAILED:
@@ -134,22 +138,39 @@ class MirroredDisks:
         return self._disks[disk].read(region)
 
     def stall(self) -> Stall | None:
-        return max(filter(None, [disk.stall() for disk in self._disks]), key=lambda stall: stall.seconds, default=None)
+        return longest(disk.stall() for disk in self._disks)
+
+    def io_error(self) -> Problem | None:
+        """See Disks. This takes no lock, because a table swap waits for the storage."""
+        for disk in self._disks:
+            try:
+                disk.read_status()
+            except OSError as error:
+                raise HypervisorError(
+                    f"Cannot check disk {disk.name} for I/O errors: {error}. Check `dmsetup status`, then restart "
+                    "`checkpointd primary` for the guest."
+                ) from error
+        # Second: an error is in the write log before a table swap removes it from the status.
+        return next((self._disks[number].failure for number in self.write_log.failed), None)
 
     def fileno(self) -> int:
         return self._client.half_full
 
     def close(self) -> None:
         """Leave the mirrors in place. The NBD server continues to track the written regions for the next engine."""
-        self._stop_thread()
-        self._resources.close()
+        if self._stop_thread():
+            self._resources.close()
 
     def end(self) -> None:
         """End replication: detach the mirrors, stop the NBD server, and delete the write log. Also removes each disk
-        that no guest has open. Raises HypervisorError, and then has the effect of close().
+        that no guest has open. Raises HypervisorError, and then has the effect of close(). If the storage hangs,
+        see NbdServer.abandon().
         """
-        self._stop_thread()
+        stopped, stall = self._stop_thread(), self.stall()
         try:
+            if not stopped or (stall and stall.seconds >= io_stall.SLOW):
+                self._server.abandon()
+                return
             for disk in self._disks:
                 disk.detach()
             self._server.remove()
@@ -158,7 +179,8 @@ class MirroredDisks:
                 f"Cannot end replication of the guest's disks: {error}. The NBD server keeps running."
             ) from error
         finally:
-            self._resources.close()
+            if stopped:
+                self._resources.close()
 
     def _nbd_devices(self) -> Mapping[str, Device]:
         """Wait for a running NBD server, and return each disk's device. Raises HypervisorError."""
@@ -175,6 +197,20 @@ class MirroredDisks:
             "and the kernel log."
         )
 
+    def _await_progress(self) -> None:
+        """Wait until each volume is idle or completes a request, because a table swap on one that hangs would never
+        return. Raises HypervisorError.
+        """
+        self.stall()  # the reading that later ones are compared with
+        started = time.monotonic()
+        while True:
+            waited, stall = time.monotonic() - started, self.stall()
+            if stall is None or stall.seconds < waited:
+                return
+            if stall.seconds >= io_stall.SLOW:
+                raise HypervisorError(str(stall))
+            time.sleep(COPY_POLL_INTERVAL)
+
     def _drain(self, number: int) -> None:
         """Wait for the writes that are in flight to a disk. Any thread may call this. Raises OSError."""
         disk = self._disks[number]
@@ -184,12 +220,18 @@ class MirroredDisks:
                 raise OSError(errno.EAGAIN, f"disk {disk.name} is not in sync")
             disk.drain()
 
-    def _stop_thread(self) -> None:
-        with self._lock:  # so that _drain() changes no table after this
-            self._stopping = True
+    def _stop_thread(self) -> bool:
+        """Return False if a table swap hangs. Its thread then still uses the resources."""
+        self._stopping = True
         self._wake.set()
-        self._thread.join()
+        if not self._lock.acquire(timeout=STOP_TIMEOUT):  # _drain() changes no table after this
+            return False
+        self._lock.release()
+        self._thread.join(STOP_TIMEOUT)
+        if self._thread.is_alive():
+            return False
         self._wake.close()
+        return True
 
     def _run(self) -> None:
         """Poll the disks until close(). Runs on a thread."""
@@ -213,8 +255,6 @@ class MirroredDisks:
             was = disk.machine.state
             # Disks are copied one after the other, because a resume point describes progress in that order.
             disk.poll(hold_copy=any(earlier.is_copying for earlier in self._disks[:number]))
-            if disk.machine.state is MirrorState.FAILED is not was:
-                self._on_problem(disk.failure)
             detached |= disk.machine.state is MirrorState.LINEAR is not was
         if detached and not self._orphaned:  # the server has failed. _nbd_devices() detects a supervisor that hangs
             with contextlib.suppress(OSError):
@@ -261,25 +301,36 @@ class _Disk:
         self._size = size
         self._volume = dm.volume_of(table)  # the era device, if the disk has one
         self._storage = dm_era.volume_below(self._device, table)  # the operator's volume
-        self._stat = Path("/sys/dev/block/{}:{}/stat".format(*dm.number(self._device)))
+        self._sysfs = Path("/sys/dev/block/{}:{}".format(*self._volume))  # below the mirror: without the NBD device
+        self._refused_reads: int | None = None  # of the write log before the reload in progress; None: there is none
         self._progress = DeviceProgress(f"the volume of disk {name}")
         self.machine = MirrorMachine(_state_of(table))
 
     @property
     def failure(self) -> Problem:
-        """The problem of a disk in the state FAILED."""
-        major, minor = self._storage
-        return Problem(
-            "volume-io-error",
-            f"The volume of disk {self.name} (/dev/block/{major}:{minor}) returned an I/O error. The guest receives "
-            "the error too, and the disk is no longer replicated.",
-            "Check the kernel log. Restart `checkpointd primary` for the guest once the volume works.",
-        )
+        """The problem of a disk whose volume has failed."""
+        return volume_problem("the volume of disk {} (/dev/block/{}:{})".format(self.name, *self._storage), errno.EIO)
+
+    def read_status(self) -> dm.MirrorStatus | None:
+        """Return the mirror's status, and flag an error of the volume in the write log. Thread-safe. Raises OSError."""
+        mirror = dm.mirror(self._device)
+        if mirror and mirror.volume_failed:
+            self._write_log.mark_failed(self._number)
+        self._check_refused_reads()
+        return mirror
+
+    def _check_refused_reads(self) -> None:
+        """A read that fails during a reload is in no status afterwards, but the kernel has retried it on the NBD
+        device. At other times such a read proves nothing, because any program can open that device.
+        """
+        if self._refused_reads not in (None, self._write_log.refused_reads):
+            self._write_log.mark_failed(self._number)
 
     def stall(self) -> Stall | None:
         """See Disks.stall()."""
         try:
-            return self._progress.observe(self._stat.read_text(encoding="ascii"), time.monotonic())
+            stat, inflight = ((self._sysfs / name).read_text(encoding="ascii") for name in ("stat", "inflight"))
+            return self._progress.observe(stat, inflight, time.monotonic())
         except OSError:  # the guest has ended, and its device is gone
             return None
 
@@ -293,7 +344,7 @@ class _Disk:
         retries. `hold_copy`: start no further copy step.
         """
         try:
-            mirror = dm.mirror(self._device)
+            mirror = self.read_status()
             copying = mirror.regions - mirror.in_sync if mirror else 0
             self.left = (len(self._pending) + copying) * REGION_BYTES
             has_space = self._write_log.used <= self._write_log.ring_bytes // RING_SHARE
@@ -359,7 +410,8 @@ class _Disk:
 
     def detach(self) -> None:
         """Detach the mirror, and remove the device unless a guest has it open. Raises OSError."""
-        self._perform([MirrorStep.MARK_LOST, MirrorStep.TO_LINEAR])
+        if dm.kind(self._device):  # the hotplug script removes a device whose mirror was detached
+            self._perform([MirrorStep.MARK_LOST, MirrorStep.TO_LINEAR])
         with contextlib.suppress(OSError):
             dm_era.remove(self._device)
 
@@ -393,7 +445,13 @@ class _Disk:
         """Swap the table for a mirror. `sync_log`: lists the regions that are in sync; None: all are."""
         if self._current_size() != self._size:  # the mirror would shrink the disk below the guest
             raise OSError(errno.ESTALE, "the disk was resized during this session. Restart the primary.")
-        dm.exchange(self._device, dm.mirrored(self._size, self._volume, self.nbd, REGION_BYTES, sync_log, MARGIN))
+        self._refused_reads = self._write_log.refused_reads
+        try:
+            self.read_status()
+            dm.exchange(self._device, dm.mirrored(self._size, self._volume, self.nbd, REGION_BYTES, sync_log, MARGIN))
+        finally:
+            self._check_refused_reads()
+            self._refused_reads = None
 
     def _current_size(self) -> int:
         table = dm.read(self._device)

@@ -85,7 +85,7 @@ class MirrorMachine:
             self.state = MirrorState.LINEAR
             return [MirrorStep.MARK_LOST]
         if mirror.devices != HEALTHY:
-            self._volume_failed = mirror.devices[0] != HEALTHY[0]
+            self._volume_failed = mirror.volume_failed
             return [MirrorStep.MARK_LOST, MirrorStep.TO_LINEAR]
         if mirror.in_sync != mirror.regions:
             return []

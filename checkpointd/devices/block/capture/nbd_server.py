@@ -41,6 +41,7 @@ from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture.mirror_machine import HEALTHY
 from checkpointd.devices.block.capture.nbd_machine import ServerState
 from checkpointd.devices.block.nbd_device import MARGIN, TIMEOUT, KernelNbd, NbdDevices
+from checkpointd.devices.block.tracking import dm_era
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 from checkpointd.util import codec, proc
@@ -172,6 +173,8 @@ class NbdServer:
         self._mark_lost()  # first: a running engine must not trust the write log any more
         for name in mirrors:
             try:
+                if (status := dm.mirror(name)) and status.volume_failed:
+                    self._mark_failed(name)  # first: the next table hides the error, and passes it to the guest
                 if table := dm.read(name):
                     dm.exchange(name, dm.linear(table.sectors * dm.SECTOR, dm.volume_of(table)))
             except OSError as error:
@@ -208,14 +211,41 @@ class NbdServer:
         for name in (_MEMORY, _HALF_FULL, _SERVER_LOCK, _SERVER, _ERROR):
             (self.directory / name).unlink(missing_ok=True)
 
+    def abandon(self) -> bool:
+        """If a guest that has ended still has requests in flight, leave the cleanup to others and return True. The
+        kernel removes the disks' devices, and the supervisor the rest, once the storage responds. Never blocks.
+        """
+        devices = self._disk_devices()
+        if not any(map(dm.is_busy, devices)):
+            return False
+        for name in devices:
+            dm.remove(name, deferred=True)
+            dm_era.release(name)
+        (self.directory / _DISKS).unlink(missing_ok=True)
+        return True
+
     def _mark_lost(self) -> None:
-        """Flag in the write log that writes are missing from it. No engine can be using a missing or invalid one."""
+        """Flag in the write log that writes are missing from it."""
+        self._update_write_log(WriteLog.mark_lost)
+
+    def _mark_failed(self, device: str) -> None:
+        """Flag in the write log that the guest may have received an I/O error from this device."""
+
+        def mark(write_log: WriteLog) -> None:
+            for number, disk in enumerate(codec.loads(dict[str, int], (self.directory / _DISKS).read_bytes())):
+                if dm.device_name(self.uuid, disk) == device:
+                    write_log.mark_failed(number)
+
+        self._update_write_log(mark)
+
+    def _update_write_log(self, change: Callable[[WriteLog], None]) -> None:
+        """No engine can be using a missing or invalid write log, so that is no error."""
         with (
-            suppress(FileNotFoundError, NativeError),
+            suppress(FileNotFoundError, NativeError, codec.CodecError),
             self.open_file(_MEMORY) as memory,
             closing(WriteLog(memory)) as write_log,
         ):
-            write_log.mark_lost()
+            change(write_log)
 
     def _disk_devices(self) -> list[str]:
         return dm.names(dm.device_name(self.uuid, ""))

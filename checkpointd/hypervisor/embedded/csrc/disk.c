@@ -21,6 +21,7 @@
 #define PIECE (64u << 10)           /* bytes copied at a time */
 #define PIECES 4u                   /* copied consecutively; they delay the guest's next write by less than 1 ms */
 #define COPY_POLL_NS 1000000ll       /* 1 ms between checks whether a copy may continue; a write ends the wait */
+#define RETRY_NS 200000000ll        /* 0.2 s between two attempts at a request that fails */
 
 /* ---- the write log ---- */
 
@@ -44,6 +45,12 @@ static bool zero(const void *data, uint64_t bytes)
         if (memcmp((const uint8_t *)data + at, zeros, DISK_BLOCK) != 0)
             return false;
     return true;
+}
+
+/* Call before and after each access to the storage, so that an engine can detect one that hangs. */
+static void io_step(struct disk *disk)
+{
+    __atomic_fetch_add(&ck_write_log_state(disk->wlog)->io_steps, 1, __ATOMIC_SEQ_CST);
 }
 
 /* Set the era map's modification time to `ahead` seconds from now. */
@@ -105,29 +112,43 @@ static int write_block(struct disk *disk, const void *data, uint64_t offset)
     if (rc != 0)
         return rc;
     ssize_t n = pwrite(disk->fd, data, DISK_BLOCK, (off_t)offset);
-    if (n != DISK_BLOCK)
-        return n < 0 ? -errno : -ENOSPC;
-    return touch_era_map(disk, 0);
+    int failure = n == DISK_BLOCK ? 0 : n < 0 ? -errno : -ENOSPC;
+
+    rc = touch_era_map(disk, 0);    /* a failed write may also change the volume's time */
+    return failure ? failure : rc;
 }
 
-/* Write one batch. Each block is logged first, so that every completed write is in the log. */
-static int write_batch(struct disk *disk, const struct disk_io *writes, uint32_t nr)
+/* Write one batch. Each block is logged first, so that every completed write is in the log. `*logged`: how many
+ * of them earlier attempts have logged. All are written again, because a failed flush may drop any of them. */
+static int write_batch(struct disk *disk, const struct disk_io *writes, uint32_t nr, uint32_t era, uint32_t *logged)
 {
+    io_step(disk);
+    int rc = write_intent(disk, writes, nr, era);
+    io_step(disk);
+    if (rc != 0)
+        return rc;
     for (uint32_t i = 0; i < nr; i++) {
         uint64_t offset = writes[i].block * DISK_BLOCK;
 
         fault_pass(disk->faults, FAULT_DISK_STAMP);
-        ck_write_log_put(disk->wlog, 0, offset, DISK_BLOCK, writes[i].data, LOG_TIMEOUT_NS);
+        if (i == *logged) {
+            ck_write_log_put(disk->wlog, 0, offset, DISK_BLOCK, writes[i].data, LOG_TIMEOUT_NS);
+            ++*logged;
+        }
         fault_pass(disk->faults, FAULT_DISK_RECORDED);
-        int rc = write_block(disk, writes[i].data, offset);
+        io_step(disk);
+        rc = write_block(disk, writes[i].data, offset);
+        io_step(disk);
         if (rc != 0)
             return rc;
         fault_pass(disk->faults, FAULT_DISK_WRITTEN);
     }
-    if (fdatasync(disk->fd) != 0)
-        return -errno;
-    fault_pass(disk->faults, FAULT_DISK_DONE);
-    return 0;
+    io_step(disk);
+    rc = fdatasync(disk->fd) != 0 ? -errno : 0;
+    io_step(disk);
+    if (rc == 0)
+        fault_pass(disk->faults, FAULT_DISK_DONE);
+    return rc;
 }
 
 static uint64_t end_of_region(const struct disk *disk, uint64_t offset)
@@ -176,7 +197,9 @@ static int copy_piece(struct disk *disk)
     bytes = bytes < PIECE ? bytes : PIECE;
     pthread_mutex_unlock(&disk->lock);
     fault_pass(disk->faults, FAULT_DISK_COPY);
+    io_step(disk);
     ssize_t n = pread(disk->fd, data, bytes, (off_t)at);
+    io_step(disk);
     if (n == (ssize_t)bytes)
         ck_write_log_put(disk->wlog, 0, at, bytes, zero(data, bytes) ? NULL : data, 0);
     else
@@ -191,30 +214,44 @@ static int copy_piece(struct disk *disk)
     return rc;
 }
 
-static void wait_briefly(struct disk *disk)
+static void wait_briefly(struct disk *disk, int64_t ns)
 {
     struct timespec until;
 
     clock_gettime(CLOCK_REALTIME, &until);
-    until.tv_nsec += COPY_POLL_NS;
+    until.tv_nsec += ns;
     until.tv_sec += until.tv_nsec / NANOSECONDS;
     until.tv_nsec %= NANOSECONDS;
     pthread_cond_timedwait(&disk->changed, &disk->lock, &until);
 }
 
-/* Write all queued requests, and wake the guest thread. The lock is held, except during the I/O. */
+/* Publish the result of an attempt, and delay the next one after an error. The lock is held. */
+static void attempted(struct disk *disk, int rc)
+{
+    disk->failure = rc;
+    STORE(ck_write_log_state(disk->wlog)->io_error, (uint64_t)-rc);
+    if (rc != 0 && !disk->stopping) {
+        pthread_cond_broadcast(&disk->changed);
+        wait_briefly(disk, RETRY_NS);
+    }
+}
+
+/* Write all queued requests, and wake the guest thread. The lock is held, except during the I/O. Returns 0, or a
+ * negative errno if the disk was stopped while they failed. */
 static int write_queued(struct disk *disk)
 {
     struct disk_io writes[DISK_SLOTS];
-    uint32_t nr = disk->nr_busy = disk->nr_queued, era = disk->era;
+    uint32_t nr = disk->nr_busy = disk->nr_queued, era = disk->era, logged = 0;
+    int rc;
 
     memcpy(writes, disk->queued, nr * sizeof *writes);
     disk->nr_queued = 0;
-    pthread_mutex_unlock(&disk->lock);
-    int rc = write_intent(disk, writes, nr, era);
-    if (rc == 0)
-        rc = write_batch(disk, writes, nr);
-    pthread_mutex_lock(&disk->lock);
+    do {
+        pthread_mutex_unlock(&disk->lock);
+        rc = write_batch(disk, writes, nr, era, &logged);
+        pthread_mutex_lock(&disk->lock);
+        attempted(disk, rc);
+    } while (rc != 0 && !disk->stopping);
     for (uint32_t i = 0; i < nr && rc == 0; i++)
         disk->done[disk->nr_done++] = writes[i].slot;
     disk->nr_busy = 0;
@@ -230,14 +267,16 @@ static bool copies(const struct disk *disk)
 }
 
 /* Log up to PIECES pieces of the copy, if allowed. False: none. The lock is held. */
-static bool copy_some(struct disk *disk, int *rc)
+static bool copy_some(struct disk *disk)
 {
     uint32_t done = 0;
+    int rc = 0;
 
-    while (*rc == 0 && done < PIECES && copies(disk) && copy_allowance(disk)) {
-        *rc = copy_piece(disk);
+    while (rc == 0 && done < PIECES && copies(disk) && copy_allowance(disk)) {
+        rc = copy_piece(disk);
         done++;
     }
+    attempted(disk, rc);
     return done > 0;
 }
 
@@ -245,23 +284,19 @@ static bool copy_some(struct disk *disk, int *rc)
 static void *run_disk(void *argument)
 {
     struct disk *disk = argument;
-    int rc = 0;
 
     pthread_mutex_lock(&disk->lock);
-    while (rc == 0 && (disk->nr_queued || !disk->stopping)) {
-        if (disk->nr_queued)
-            rc = write_queued(disk);
-        if (copy_some(disk, &rc) || rc != 0 || disk->nr_queued || disk->stopping)
+    while (disk->nr_queued || !disk->stopping) {
+        if (disk->nr_queued && write_queued(disk) != 0)
+            break;
+        if (copy_some(disk) || disk->nr_queued || disk->stopping)
             continue;
         if (copies(disk))
-            wait_briefly(disk);
+            wait_briefly(disk, COPY_POLL_NS);
         else
             pthread_cond_wait(&disk->changed, &disk->lock);
     }
-    disk->failure = rc;
-    pthread_cond_broadcast(&disk->changed);
     pthread_mutex_unlock(&disk->lock);
-    event_signal(disk->kick);
     return NULL;
 }
 
@@ -342,18 +377,18 @@ void disk_submit(struct disk *disk, uint32_t slot, uint64_t block, const void *d
     pthread_mutex_unlock(&disk->lock);
 }
 
-int disk_take_done(struct disk *disk, uint32_t *slot)
+bool disk_take_done(struct disk *disk, uint32_t *slot)
 {
     if (!disk->blocks)
-        return 0;
+        return false;
     pthread_mutex_lock(&disk->lock);
-    int rc = disk->nr_done ? 1 : disk->failure;
-    if (disk->nr_done) {
+    bool found = disk->nr_done > 0;
+    if (found) {
         *slot = disk->done[0];
         memmove(disk->done, disk->done + 1, --disk->nr_done * sizeof *disk->done);
     }
     pthread_mutex_unlock(&disk->lock);
-    return rc;
+    return found;
 }
 
 int disk_find(const struct disk *disk, struct disk_block *block)
@@ -371,13 +406,13 @@ int disk_find(const struct disk *disk, struct disk_block *block)
 
 /* ---- for an engine ---- */
 
-/* Wait for the end of the batch that is being written, if any. The lock is held. */
-static void await_batch(struct disk *disk)
+int64_t disk_batch(struct disk *disk)
 {
-    uint64_t batches = disk->batches;
+    pthread_mutex_lock(&disk->lock);
+    int64_t batch = !disk->nr_busy ? 0 : disk->failure ? disk->failure : (int64_t)disk->batches + 1;
 
-    while (disk->nr_busy && disk->batches == batches && !disk->failure)
-        pthread_cond_wait(&disk->changed, &disk->lock);
+    pthread_mutex_unlock(&disk->lock);
+    return batch;
 }
 
 uint32_t disk_next_era(struct disk *disk)
@@ -385,7 +420,6 @@ uint32_t disk_next_era(struct disk *disk)
     pthread_mutex_lock(&disk->lock);
     uint32_t era = ++disk->era;
 
-    await_batch(disk);
     pthread_mutex_unlock(&disk->lock);
     return era;
 }
@@ -393,7 +427,6 @@ uint32_t disk_next_era(struct disk *disk)
 void disk_watch(struct disk *disk)
 {
     pthread_mutex_lock(&disk->lock);
-    await_batch(disk);
     disk->copies++;
     disk->copied = size_of(disk);   /* the records of the current region may have been lost */
     find_region(disk);

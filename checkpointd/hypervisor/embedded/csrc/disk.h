@@ -7,6 +7,9 @@
  *
  * Before the first write to a region in an era, the thread puts that era on stable storage in the era map
  * (block/tracking/era_map.py).
+ *
+ * The guest has no error handling, so a request that fails is retried until the disk is stopped. The write log shows
+ * the error and the thread's progress. Only disk_drain(), disk_stop() and disk_find() wait for the storage.
  */
 #ifndef EMBEDDED_DISK_H
 #define EMBEDDED_DISK_H
@@ -36,7 +39,7 @@ struct disk {
     pthread_mutex_t lock;   /* protects the fields below */
     pthread_cond_t changed;
     bool stopping;
-    int failure;            /* negative errno: an I/O error has ended the thread */
+    int failure;            /* negative errno: the last attempt has failed */
     struct disk_io { uint32_t slot; uint64_t block; const void *data; } queued[DISK_SLOTS];
     uint32_t nr_queued;
     uint32_t nr_busy;       /* dequeued, but not yet on the disk */
@@ -55,23 +58,26 @@ int disk_format_log(int fd, uint64_t bytes);
  * descriptors, except on failure. 0 or a negative errno. */
 int disk_init(struct disk *disk, uint64_t bytes, int fd, int memory, int era_map, int kick, struct fault_rules *faults);
 int disk_start(struct disk *disk);
-/* Wait until all submitted writes are on the disk. 0, or the disk's negative errno. */
+/* Wait until all submitted writes are on the disk. 0, or the negative errno of one that has failed. */
 int disk_drain(struct disk *disk);
-/* Complete all submitted writes, stop the thread, and close the descriptors. */
+/* Complete all submitted writes that do not fail, stop the thread, and close the descriptors. */
 void disk_stop(struct disk *disk);
 
 /* Only the guest thread may call these. `data` must not change until the request is collected. */
 void disk_submit(struct disk *disk, uint32_t slot, uint64_t block, const void *data);
-/* 1: the request in `*slot` is done. 0: none is. Or the negative errno with which the disk has failed. */
-int disk_take_done(struct disk *disk, uint32_t *slot);
+/* Return whether a request is done, and store it in `*slot`. */
+bool disk_take_done(struct disk *disk, uint32_t *slot);
 /* Read the first block that is not all zero, from `block->block` on. If there is none, `block->block` becomes the
  * number of blocks. 0 or a negative errno. */
 int disk_find(const struct disk *disk, struct disk_block *block);
 
-/* Call after the engine has started the write log. Waits for writes in progress, which may not have been logged. A
- * running copy continues. */
+/* Return the number of the batch of writes in progress, from 1; 0: there is none. Or the negative errno with which its
+ * last attempt has failed. */
+int64_t disk_batch(struct disk *disk);
+/* Call after the engine has started the write log. The batch in progress may not have been logged. A running copy
+ * continues. */
 void disk_watch(struct disk *disk);
-/* Start a new era, and return its number once all writes of earlier eras are recorded and on the disk. */
+/* Start a new era, and return its number. The batch in progress belongs to an earlier one. */
 uint32_t disk_next_era(struct disk *disk);
 /* Add these regions to the copy, which runs concurrently with the guest's writes. */
 void disk_copy(struct disk *disk, const uint64_t *regions, uint64_t nr);

@@ -99,11 +99,13 @@ uint64_t host_step(const struct host *h)
 
 /* ---- the guest thread ---- */
 
-/* End the guest. The disk is drained first, so that an engine can replicate all of the guest's writes. `ended` is
- * stored before the notifications. */
+/* End the guest. The disk is drained first, so that an engine can replicate all of the guest's writes. A paused
+ * guest may have been handed over because its disk hangs, so it ends at once. `ended` is stored before the
+ * notifications. */
 static void finish(struct host *h, uint32_t reason)
 {
-    disk_drain(&h->disk);
+    if (!LOAD(h->control->paused))
+        disk_drain(&h->disk);
     STORE(h->control->ended, reason);
     event_signal(h->notify);
     event_signal(h->done);
@@ -266,15 +268,14 @@ static bool serve_balloon(struct host *h)
 static bool serve_disk(struct host *h)
 {
     uint32_t slot;
-    int rc = 0;
 
-    while (!stop_requested(h) && (rc = disk_take_done(&h->disk, &slot)) > 0) {
+    while (!stop_requested(h) && disk_take_done(&h->disk, &slot)) {
         const struct requester *requester = &h->requesters[slot];
 
         if (!run_step(h, STEP_DISK_DONE, &requester->from, requester->from_bytes, &slot, sizeof slot, NULL))
             return false;
     }
-    return rc < 0 ? fail(h, rc) : true;
+    return true;
 }
 
 /* Whether the guest still has to read its disk, as it does when it boots. */

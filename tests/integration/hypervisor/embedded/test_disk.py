@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 import select
@@ -161,13 +162,24 @@ def test_write_log_is_complete_after_poweroff(primary: Side, transports: list[Ud
     assert shadow.path.read_bytes() == primary.hypervisor.volumes(info)["disk"].read_bytes()
 
 
-def test_disk_write_error_is_reported_as_host_lost(primary: Side) -> None:
+def test_disk_write_error_is_reported_and_retried(primary: Side) -> None:
     info = primary.guest(LOAD, disk=SIZE)
+    limits = resource.prlimit(info.host.pid, resource.RLIMIT_FSIZE)
+    failing = (SIZE // 2, limits[1])  # larger than its input log
     with closing(primary.hypervisor.attach(info.domid)) as domain:
-        resource.prlimit(info.host.pid, resource.RLIMIT_FSIZE, (SIZE // 2, SIZE // 2))  # larger than its input log
-        assert select.select([domain], [], [], PATIENCE)[0]
-        assert domain.ended() is EndReason.HOST_LOST
-    wait_exit(info.host.pid)
+        disks = domain.disks
+        assert disks is not None
+        resource.prlimit(info.host.pid, resource.RLIMIT_FSIZE, failing)
+        until(disks.io_error, "a reported error")
+        assert domain.is_alive()
+        with pytest.raises(HypervisorError, match=os.strerror(errno.EFBIG)):
+            disks.trackers[0].next_era()
+        resource.prlimit(info.host.pid, resource.RLIMIT_FSIZE, limits)
+        until(lambda: disks.io_error() is None, "a successful retry")
+        resource.prlimit(info.host.pid, resource.RLIMIT_FSIZE, failing)
+        until(disks.io_error, "the next error")
+        primary.hypervisor.destroy(info)
+        assert domain.ended() is EndReason.DESTROYED
 
 
 def test_mismatched_disk_is_refused(primary: Side, secondary: Side) -> None:

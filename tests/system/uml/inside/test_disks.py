@@ -89,7 +89,7 @@ def test_repeated_table_swaps_cause_no_io_error(guest: Guest) -> None:
     guest.require_equal()
 
 
-def test_volume_error_reaches_guest_and_ends_protection(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_volume_error_reaches_guest_and_ends_replication(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     guest.copy()
     until(lambda: dm.mirror(DEVICE) and not guest.disks.write_log.copy_left, "the end of the copy")
     monkeypatch.setattr(module, "POLL_INTERVAL", 3600.0)  # the kernel signals the error
@@ -97,8 +97,8 @@ def test_volume_error_reaches_guest_and_ends_protection(guest: Guest, monkeypatc
     with guest.writing(fails=True) as writer:
         dm.exchange("volume", dm.Table(SIZE // dm.SECTOR, "error", ""))
         assert writer.wait(60) != 0
-    until(lambda: guest.problems, "a reported problem")
-    assert guest.problems[0].code == "volume-io-error"
+    assert (problem := guest.disks.io_error())
+    assert problem.code == "volume-io-error"
     assert dm.kind(DEVICE) == "linear"
     with pytest.raises(WriteLogOverflowError):
         guest.epoch()

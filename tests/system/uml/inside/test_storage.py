@@ -222,7 +222,7 @@ def test_primary_volume_suspended_is_reported(host: Host, volume: Path, monkeypa
         guest = threading.Thread(target=write, args=(device, 0, bytes(4096)))
         guest.start()
         try:
-            until(disks.stall, "a reported stall")
+            until(lambda: (stall := disks.stall()) and stall.hung, "a reported stall")
         finally:
             sh("dmsetup resume vg-web")
             guest.join()

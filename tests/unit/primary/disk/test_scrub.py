@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.daemon.status import ScrubStatus
+from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.io_stall import Stall
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
@@ -110,7 +111,7 @@ def test_write_to_stalled_storage_is_no_divergence(hosts: Hosts, monkeypatch: py
     hosts.write(0, 0, b"x" * BLOCK, late=True)
     hosts.sync()
     hosts.poll(PASS)
-    monkeypatch.setattr(hosts.guest, "stall", lambda: Stall("volume", 15.0))
+    monkeypatch.setattr(hosts.guest, "stall", lambda: Stall("volume", io_stall.LIMIT))
     assert hosts.poll(CONFIRMED) == []
 
 

@@ -1,0 +1,94 @@
+"""A volume of a protected embedded guest fails or hangs, on its owner or on its standby."""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from checkpointd.devices.block import io_stall
+from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.devices.block.tracking.storage_probe import volume_problem
+from checkpointd.hypervisor.embedded.volume import path_of
+from checkpointd.primary.machine import yield_policy
+from tests.support.processes import until
+from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
+
+DISK = 8 << 20  # bytes
+
+
+def await_move(guest: Guest, secondary: Secondary, engine: Engine) -> None:
+    until(lambda: engine.service.status().yield_obstacle, "the fault's detection")
+    engine.clock.jump(yield_policy.CONFIRMATION_NS)
+    secondary.wait(guest, "active")
+
+
+def fit(pair: Pair, program: str = "kv") -> tuple[Guest, Secondary, Engine]:
+    guest, secondary, engine = pair.protected(program, disk=DISK)
+    until(lambda: engine.machine.fitness.ok and engine.machine.peer_fitness.ok, "evidence from both hosts")
+    return guest, secondary, engine
+
+
+@contextmanager
+def hanging(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Block the probe's reads of a volume during a `with` block, and have only that count as a stall."""
+    resumed, sample = threading.Event(), write_evidence.sample
+
+    def blocked(source: Path, extents: Any) -> list[write_evidence.ExtentSample]:
+        if os.path.samefile(source, volume):
+            resumed.wait()
+        return sample(source, extents)
+
+    monkeypatch.setattr(write_evidence, "sample", blocked)
+    monkeypatch.setattr(io_stall.Stall, "hung", property(lambda it: it.name == str(volume) and not resumed.is_set()))
+    try:
+        yield
+    finally:
+        resumed.set()
+
+
+def test_guest_that_has_received_an_error_continues_from_before_it(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk behaves like a Xen guest's. The key stands for what the guest does in response to the error."""
+    guest, secondary, engine = fit(pair)
+    guest.client("before").set("journal", "intact")
+    with engine.no_epochs():
+        monkeypatch.setattr(engine.domain.disks, "retries_errors", False)
+        monkeypatch.setattr(engine.domain.disks, "io_error", lambda: volume_problem("the volume", errno.EIO))
+        guest.consume("during 1 set journal aborted")
+    await_move(guest, secondary, engine)
+    assert guest.client("after").get("journal").value == "intact"
+
+
+@pytest.mark.slow
+def test_owner_fails_writes_to_some_blocks_guest_moves(pair: Pair) -> None:
+    guest, secondary, engine = fit(pair, "disk:100@1")
+    resource.prlimit(guest.info.host.pid, resource.RLIMIT_FSIZE, (DISK // 2, DISK // 2))  # larger than its input log
+    await_move(guest, secondary, engine)
+    assert "handed-over" in engine.states
+
+
+@pytest.mark.slow
+def test_owner_volume_hangs_idle_guest_moves(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    guest, secondary, engine = fit(pair)
+    guest.client("before").set("key", "value")
+    with hanging(path_of(pair.directory / "run/embedded/primary", guest.info.uuid), monkeypatch):
+        await_move(guest, secondary, engine)
+        assert guest.client("after").get("key").value == "value"
+
+
+@pytest.mark.slow
+def test_standby_volume_hangs_under_idle_guest_is_unfit_until_it_responds(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guest, secondary, engine = fit(pair)
+    with hanging(secondary.volume(guest), monkeypatch):
+        until(lambda: engine.machine.peer_fitness.storage.failed, "the standby's report")
+    until(lambda: engine.machine.peer_fitness.ok, "its recovery")
+    assert engine.settle().state == "protected"
